@@ -246,17 +246,23 @@ impl fmt::Debug for Principal {
 /// [`limits::MAX_META_ENTRIES`] entries and [`limits::MAX_META_BYTES`] bytes of names and values together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Meta {
-    entries: Vec<(Box<str>, Box<str>)>,
-    bytes: usize,
+    /// Names and values, one behind the other: two allocations however many there are.
+    text: String,
+    /// Where each name ends, and its value.
+    ends: Vec<(usize, usize)>,
 }
 
 impl Meta {
+    /// Room that is made with the first header.
+    const USUAL_BYTES: usize = 192;
+    const USUAL_ENTRIES: usize = 8;
+
     /// No headers.
     #[must_use]
     pub const fn new() -> Self {
         Self {
-            entries: Vec::new(),
-            bytes: 0,
+            text: String::new(),
+            ends: Vec::new(),
         }
     }
 
@@ -264,14 +270,10 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError`] when it would pass a bound; the headers are unchanged then.
-    pub fn push(
-        &mut self,
-        name: impl Into<Box<str>>,
-        value: impl Into<Box<str>>,
-    ) -> Result<(), MetaError> {
-        let (name, value) = (name.into(), value.into());
-        let got_bytes = self.bytes + name.len() + value.len();
-        if self.entries.len() >= limits::MAX_META_ENTRIES {
+    pub fn push(&mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Result<(), MetaError> {
+        let (name, value) = (name.as_ref(), value.as_ref());
+        let got_bytes = self.bytes() + name.len() + value.len();
+        if self.ends.len() >= limits::MAX_META_ENTRIES {
             return Err(MetaError::TooMany {
                 max_entries: limits::MAX_META_ENTRIES,
             });
@@ -282,21 +284,28 @@ impl Meta {
                 max_bytes: limits::MAX_META_BYTES,
             });
         }
-        self.bytes = got_bytes;
-        self.entries.push((name, value));
+        self.append(name, value);
         Ok(())
+    }
+
+    fn append(&mut self, name: &str, value: &str) {
+        if self.is_empty() {
+            self.text.reserve(Self::USUAL_BYTES);
+            self.ends.reserve(Self::USUAL_ENTRIES);
+        }
+        self.text.push_str(name);
+        let name_end = self.text.len();
+        self.text.push_str(value);
+        self.ends.push((name_end, self.text.len()));
     }
 
     /// Removes the headers for which `keep` is false and says how many went.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &str) -> bool) -> usize {
-        let before = self.entries.len();
-        self.entries.retain(|(name, value)| keep(name, value));
-        self.bytes = self
-            .entries
-            .iter()
-            .map(|(name, value)| name.len() + value.len())
-            .sum();
-        before - self.entries.len()
+        let before = std::mem::take(self);
+        for (name, value) in before.iter().filter(|(name, value)| keep(name, value)) {
+            self.append(name, value);
+        }
+        before.len() - self.len()
     }
 
     /// Value of the first header of exactly this name.
@@ -309,25 +318,29 @@ impl Meta {
 
     /// Every header in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        self.entries.iter().map(|(name, value)| (&**name, &**value))
+        let mut next = 0;
+        self.ends.iter().map(move |&(name_end, end)| {
+            let start = std::mem::replace(&mut next, end);
+            (&self.text[start..name_end], &self.text[name_end..end])
+        })
     }
 
     /// How many headers there are.
     #[must_use]
     pub const fn len(&self) -> usize {
-        self.entries.len()
+        self.ends.len()
     }
 
     /// True without headers.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.ends.is_empty()
     }
 
     /// Bytes of all names and values.
     #[must_use]
     pub const fn bytes(&self) -> usize {
-        self.bytes
+        self.text.len()
     }
 }
 

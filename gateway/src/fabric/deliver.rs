@@ -39,20 +39,14 @@ impl Service<Attempt> for DeliverFoot {
         Box::pin(async move {
             // Until its adapter takes it the destination has nothing to answer.
             mark.unsent();
-            match sender
-                .send(attempt.into_envelope(), wants_reply, deadline)
-                .await
-            {
-                Ok(mut settled) => {
-                    if !settled.taken().await {
-                        // Its adapter ended before: whoever comes after it may have the message.
-                        return Err(FabricErrorKind::Closed.into());
-                    }
-                    mark.sent();
-                    Ok(settled.await)
-                }
-                Err(_closed) => Err(FabricErrorKind::Closed.into()),
+            let queue = sender.reserve().await.ok_or(FabricErrorKind::Closed)?;
+            let mut settled = queue(attempt.into_envelope(), wants_reply, deadline);
+            if !settled.taken().await {
+                // Its adapter ended before: whoever comes after it may have the message.
+                return Err(FabricErrorKind::Closed.into());
             }
+            mark.sent();
+            Ok(settled.await)
         })
     }
 }

@@ -8,6 +8,7 @@ mod reply;
 mod subscribe;
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
@@ -29,14 +30,16 @@ pub(super) use subscribe::{Feed, SubscribePump};
 /// Payloads that one pump collects at once: with `max_message_bytes` its memory bound beside the route's own.
 const MAX_COLLECTING: usize = 64;
 
-/// Runs `work` here until it waits for the first time, and in `tasks` from then on.
-fn begin<F>(tasks: &mut JoinSet<()>, work: F)
+/// Runs `work` here until it waits for the first time, and in `tasks` from then on. Gives its result when it never waited.
+fn begin<F>(tasks: &mut JoinSet<()>, work: F) -> Option<F::Output>
 where
-    F: Future<Output = ()> + Send + 'static,
+    F: Future + Send + 'static,
 {
-    if let Begun::Waits(work) = Begun::poll(Box::pin(work)) {
-        tasks.spawn(work);
-    }
+    match Begun::poll(Box::pin(work)) {
+        Begun::Done(result) => return Some(result),
+        Begun::Waits(work) => tasks.spawn(async { drop(work.await) }),
+    };
+    None
 }
 
 /// Reads what weida peers push at one path of one listener.
@@ -54,6 +57,7 @@ impl PullPump {
         let mut tasks = JoinSet::new();
         let mut turns = Turns::new(self.route.places());
         let mut place = Place::new(&self.stack);
+        let mut stopped = pin!(stop.cancelled());
         loop {
             while tasks.try_join_next().is_some() {}
             let (begins, reads) = (turns.has_next(), !turns.is_full());
@@ -67,7 +71,7 @@ impl PullPump {
             };
             tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 // A turn may be free again.
                 Some(_) = tasks.join_next(), if !tasks.is_empty() => continue,
                 next = next, if tasks.len() < MAX_COLLECTING && (begins || reads) => match next {
@@ -99,10 +103,11 @@ impl PullPump {
             return;
         };
         let (route, grants) = (Arc::clone(&self.route), self.grants.clone());
-        let (max_bytes, place) = (self.max_bytes, place.take());
-        begin(tasks, async move {
-            take(&route, &grants, transfer, max_bytes, place).await;
+        let (max_bytes, mut service) = (self.max_bytes, place.take());
+        place.next = begin(tasks, async move {
+            take(&route, &grants, transfer, max_bytes, &mut service).await;
             drop(turn);
+            service
         });
     }
 
@@ -128,7 +133,8 @@ impl PullPump {
 /// A place in a route, for the next message.
 struct Place<'a> {
     stack: &'a RouteService,
-    next: RouteService,
+    /// That of the last message, unless that one had to wait with it.
+    next: Option<RouteService>,
     is_ready: bool,
 }
 
@@ -136,7 +142,7 @@ impl<'a> Place<'a> {
     fn new(stack: &'a RouteService) -> Self {
         Self {
             stack,
-            next: stack.clone(),
+            next: None,
             is_ready: false,
         }
     }
@@ -147,7 +153,8 @@ impl<'a> Place<'a> {
     /// Dropped, it keeps its place in the line.
     async fn ready(&mut self) -> Result<(), ()> {
         if !self.is_ready {
-            self.next.ready().await.map_err(drop)?;
+            let next = self.next.get_or_insert_with(|| self.stack.clone());
+            next.ready().await.map_err(drop)?;
             self.is_ready = true;
         }
         Ok(())
@@ -155,7 +162,7 @@ impl<'a> Place<'a> {
 
     fn take(&mut self) -> RouteService {
         self.is_ready = false;
-        std::mem::replace(&mut self.next, self.stack.clone())
+        self.next.take().unwrap_or_else(|| self.stack.clone())
     }
 }
 
@@ -166,7 +173,7 @@ async fn take(
     grants: &WeidaGrants,
     mut transfer: IncomingTransfer,
     max_bytes: usize,
-    mut place: RouteService,
+    place: &mut RouteService,
 ) {
     let reporter = transfer.reporter();
     let received_at = Instant::now();

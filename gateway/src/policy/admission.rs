@@ -17,8 +17,9 @@ use std::future::{Future, ready as done};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
+use futures_util::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::PollSemaphore;
 use tower_layer::Layer;
@@ -238,7 +239,7 @@ impl<S: Clone> Clone for Admission<S> {
 impl<S> Service<Attempt> for Admission<S>
 where
     S: Service<Attempt, Response = Outcome, Error = FabricError> + Clone + Send + 'static,
-    S::Future: Send,
+    S::Future: Send + 'static,
 {
     type Response = Outcome;
     type Error = FabricError;
@@ -256,15 +257,23 @@ where
         let room = &self.terms.room;
         let kib = room.charge(&message.envelope);
         let full = || Outcome::Dropped(DropCause::QueueFull);
+        let is_free = self.terms.way.is_free();
         let permits = match self.terms.overflow {
             Overflow::Block | Overflow::Spill => {
-                let entering = Entering {
-                    room: Arc::clone(room),
-                    slot: self.door.enter(),
-                    kib,
-                    way: Arc::clone(&self.terms.way),
-                };
-                return entering.call(self.inner.clone(), message);
+                let slot = self.door.enter();
+                let bytes = (is_free && slot.is_some()).then(|| Arc::clone(&room.kib));
+                match (slot, bytes.map(|it| it.try_acquire_many_owned(kib))) {
+                    (Some(_slot), Some(Ok(kib))) => Ok(Permits { _slot, kib }),
+                    (slot, _) => {
+                        let entering = Entering {
+                            room: Arc::clone(room),
+                            slot,
+                            kib,
+                            way: Arc::clone(&self.terms.way),
+                        };
+                        return entering.call(self.inner.clone(), message);
+                    }
+                }
             }
             Overflow::Reject => room
                 .try_enter(kib)
@@ -276,7 +285,17 @@ where
             Ok(permits) => permits,
             Err(outcome) => return Box::pin(done(Ok(outcome))),
         };
-        let inner = self.inner.clone();
+        // With nothing in its way a message needs no service of its own to wait with.
+        let mut nobody = Context::from_waker(Waker::noop());
+        if is_free
+            && !self.terms.way.is_too_late(&message.envelope)
+            && matches!(self.inner.poll_ready(&mut nobody), Poll::Ready(Ok(())))
+        {
+            return Box::pin(self.inner.call(message).inspect(move |_| drop(permits)));
+        }
+        // The one that was asked may have a place in line.
+        let clone = self.inner.clone();
+        let inner = std::mem::replace(&mut self.inner, clone);
         let way = Arc::clone(&self.terms.way);
         let turn = way.queue(&message.envelope);
         if self.terms.overflow == Overflow::DropOldest {

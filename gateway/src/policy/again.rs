@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tower_service::Service;
 use weida_bridge::{Envelope, FabricError, MessageId, Outcome};
 
+use super::crew::Crew;
 use super::dead::Halt;
-use super::detach::{Begun, Crew};
 use super::message::{Attempt, Mark, Message};
 use super::observe::ObserveLayer;
 use super::spill::{Below, Spill, guarded};
@@ -58,7 +58,7 @@ impl Again {
     /// Runs `work` where messages live.
     fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let _entered = self.runtime.as_ref().map(Handle::enter);
-        self.crew.follow(Instant::now(), work);
+        self.crew.spawn(work);
     }
 }
 
@@ -187,11 +187,9 @@ impl Keeping {
         let passing = again.below.clone().call(attempt);
         let watched = Box::pin(guarded(passing, Arc::clone(&again.crew)));
         let followed = again.observe.follow(life, mark, None, watched);
-        let work = Box::pin(async move { ended(followed.await).await });
-        // Polled here first, so that they leave in their order.
-        if let Begun::Waits(work) = Begun::poll(work) {
-            again.crew.follow(now, work);
-        }
+        again
+            .crew
+            .follow(now, async move { ended(followed.await).await });
     }
 
     /// Sends dead letters on their way again, as new messages without the time that they spent; says how many there are of these

@@ -7,41 +7,19 @@
 //! waits, however long, and that is the back-pressure of a slow one.
 
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use pin_project_lite::pin_project;
+use tokio::time::{Instant, Sleep, sleep_until};
 use tower_layer::Layer;
 use tower_service::Service;
 use weida_bridge::{FabricError, Outcome};
 
 use super::message::{Attempt, Mark};
 use super::stats::{RetryCause, RouteStats};
-
-/// The result of an attempt, or none when the destination has had it for so long. `silent` hears of every wait of that length.
-async fn answered_within<F: Future>(
-    limit: Duration,
-    attempt: F,
-    mark: &Mark,
-    silent: impl Fn(),
-) -> Option<F::Output> {
-    let mut attempt = pin!(attempt);
-    let mut until = Instant::now() + limit;
-    loop {
-        if let Ok(result) = timeout_at(until, &mut attempt).await {
-            return Some(result);
-        }
-        silent();
-        // Looked at only now, so that an attempt costs one timer.
-        let now = Instant::now();
-        until = mark.awaited_since().unwrap_or(now) + limit;
-        if until <= now {
-            return None;
-        }
-    }
-}
 
 /// Builds [`AttemptTimeout`] services.
 #[derive(Clone, Debug)]
@@ -59,7 +37,7 @@ impl<S> Layer<S> for AttemptTimeoutLayer {
 
     fn layer(&self, inner: S) -> AttemptTimeout<S> {
         AttemptTimeout {
-            terms: self.clone(),
+            terms: Arc::new(self.clone()),
             inner,
         }
     }
@@ -68,7 +46,7 @@ impl<S> Layer<S> for AttemptTimeoutLayer {
 /// Cuts an attempt that takes too long and says that its outcome is unknown.
 #[derive(Clone, Debug)]
 pub struct AttemptTimeout<S> {
-    terms: AttemptTimeoutLayer,
+    terms: Arc<AttemptTimeoutLayer>,
     inner: S,
 }
 
@@ -79,39 +57,81 @@ where
 {
     type Response = Outcome;
     type Error = FabricError;
-    type Future = Pin<Box<dyn Future<Output = Result<Outcome, FabricError>> + Send>>;
+    type Future = Attempted<S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
         self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, attempt: Attempt) -> Self::Future {
-        let stats = Arc::clone(&self.terms.stats);
-        let (limit, started) = (self.terms.limit, self.terms.started);
-        let mark = attempt.mark.clone();
         let begun = Instant::now();
-        let inner = self.inner.call(attempt);
-        Box::pin(async move {
-            let result = match limit {
-                None => inner.await,
-                Some(limit) => {
-                    let silent = || stats.silence(started.elapsed());
-                    let answer = answered_within(limit, inner, &mark, silent).await;
-                    answer.unwrap_or_else(|| {
-                        mark.last_cause(RetryCause::Timeout);
-                        Ok(Outcome::Indeterminate)
-                    })
-                }
-            };
-            stats.attempt(begun.elapsed());
-            // Not the wait for a destination that took nothing: that says nothing about the next message.
-            if let Some(sent) = mark.awaited_since() {
-                stats.answered(sent.elapsed());
+        Attempted {
+            terms: Arc::clone(&self.terms),
+            mark: attempt.mark.clone(),
+            begun,
+            silence: self.terms.limit.map(|limit| sleep_until(begun + limit)),
+            inner: self.inner.call(attempt),
+        }
+    }
+}
+
+pin_project! {
+    /// The future of [`AttemptTimeout`].
+    #[derive(Debug)]
+    #[must_use]
+    pub struct Attempted<F> {
+        #[pin]
+        inner: F,
+        #[pin]
+        silence: Option<Sleep>,
+        terms: Arc<AttemptTimeoutLayer>,
+        mark: Mark,
+        begun: Instant,
+    }
+}
+
+impl<F> Attempted<F> {
+    /// Ready when the destination has had the attempt for the whole limit.
+    fn poll_cut(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let this = self.project();
+        let Some((mut silence, limit)) = this.silence.as_pin_mut().zip(this.terms.limit) else {
+            return Poll::Pending;
+        };
+        loop {
+            ready!(silence.as_mut().poll(cx));
+            this.terms.stats.silence(this.terms.started.elapsed());
+            // Looked at only now, so that an attempt costs one timer.
+            let now = Instant::now();
+            let until = this.mark.awaited_since().unwrap_or(now) + limit;
+            if until <= now {
+                return Poll::Ready(());
             }
-            if matches!(result, Ok(Outcome::Indeterminate)) {
-                mark.outcome_unknown();
+            silence.as_mut().reset(until);
+        }
+    }
+}
+
+impl<F: Future<Output = Result<Outcome, FabricError>>> Future for Attempted<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let result = match self.as_mut().project().inner.poll(cx) {
+            Poll::Ready(result) => result,
+            Poll::Pending => {
+                ready!(self.as_mut().poll_cut(cx));
+                self.mark.last_cause(RetryCause::Timeout);
+                Ok(Outcome::Indeterminate)
             }
-            result
-        })
+        };
+        let (stats, now) = (&self.terms.stats, Instant::now());
+        stats.attempt(now - self.begun);
+        // Not the wait for a destination that took nothing: that says nothing about the next message.
+        if let Some(sent) = self.mark.awaited_since() {
+            stats.answered(now - sent);
+        }
+        if matches!(result, Ok(Outcome::Indeterminate)) {
+            self.mark.outcome_unknown();
+        }
+        Poll::Ready(result)
     }
 }

@@ -25,7 +25,7 @@ use weida_bridge::{
     BoxFuture, DropCause, Envelope, FabricError, FabricErrorKind, Outcome, Refusal, RouteId,
 };
 
-use super::detach::Crew;
+use super::crew::Crew;
 use super::forward::Forward;
 use super::message::Attempt;
 use super::presence::{Away, Presence};

@@ -8,18 +8,22 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use pin_project_lite::pin_project;
+use tokio::time::{Instant, Sleep};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tower_layer::Layer;
 use tower_service::Service;
-use weida_bridge::{DropCause, Envelope, FabricError, Outcome};
+use weida_bridge::{BoxFuture, DropCause, Envelope, FabricError, Outcome};
 
 use super::message::{Attempt, Mark};
 use super::presence::{Away, Presence};
 use super::stats::RouteStats;
+
+/// Nearly every message has ended by then, and has cost one timer. Only older ones watch their destination come and go.
+const YOUNG: Duration = Duration::from_secs(1);
 
 /// Builds [`Deadline`] services.
 #[derive(Clone, Debug)]
@@ -61,7 +65,7 @@ impl<S> Layer<S> for DeadlineLayer {
 
     fn layer(&self, inner: S) -> Deadline<S> {
         Deadline {
-            terms: self.clone(),
+            terms: Arc::new(self.clone()),
             inner,
         }
     }
@@ -70,7 +74,7 @@ impl<S> Layer<S> for DeadlineLayer {
 /// Ends a message whose time is over.
 #[derive(Clone, Debug)]
 pub struct Deadline<S> {
-    terms: DeadlineLayer,
+    terms: Arc<DeadlineLayer>,
     inner: S,
 }
 
@@ -88,41 +92,134 @@ where
     }
 
     fn call(&mut self, message: Attempt) -> Self::Future {
-        let mut terms = self.terms.clone();
-        terms.at_most_once |= message.envelope.at_most_once;
-        let mark = message.mark.clone();
-        let expires_at = message.envelope.expires_at;
-        let abandoned = message.envelope.abandoned.clone();
+        let envelope = &message.envelope;
         // The source may have held the message while we were not ready: its wait counts from the moment it was read.
-        let since = message.envelope.received_at;
-        let limits = Limits {
+        let since = envelope.received_at;
+        let mut clocks = Clocks {
+            terms: Arc::clone(&self.terms),
             since,
             away: Away::since(since),
-            expires_at,
-            abandoned,
+            expires_at: envelope.expires_at,
+            at_most_once: self.terms.at_most_once || envelope.at_most_once,
+            mark: message.mark.clone(),
         };
-        let inner = self.inner.call(message);
-        Box::pin(run(inner, terms, limits, mark))
+        let now = Instant::now();
+        let earliest = earlier(self.terms.timeout.map(|it| since + it), envelope.expires_at);
+        if earliest.is_some_and(|at| at <= now)
+            && let Err(outcome) = clocks.look(now)
+        {
+            return Box::pin(std::future::ready(Ok(outcome)));
+        }
+        let timed = Timed {
+            abandoned: envelope
+                .abandoned
+                .clone()
+                .map(CancellationToken::cancelled_owned),
+            young: earliest.map(|at| tokio::time::sleep_until(at.min(now + YOUNG))),
+            over: None,
+            clocks,
+            inner: Some(self.inner.call(message)),
+        };
+        Box::pin(timed)
     }
 }
 
-/// The two clocks of one message, and whoever waits for it.
+pin_project! {
+    /// A message, and whatever may end it before its destination does.
+    struct Timed<F> {
+        #[pin]
+        inner: Option<F>,
+        #[pin]
+        abandoned: Option<WaitForCancellationFutureOwned>,
+        #[pin]
+        young: Option<Sleep>,
+        over: Option<BoxFuture<'static, Outcome>>,
+        clocks: Clocks,
+    }
+}
+
+impl<F: Future<Output = Result<Outcome, FabricError>>> Future for Timed<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let result = ready!(self.as_mut().poll_end(cx));
+        // Its room and its lane are free now, however long the layers above need for a dead letter.
+        self.project().inner.set(None);
+        Poll::Ready(result)
+    }
+}
+
+impl<F: Future<Output = Result<Outcome, FabricError>>> Timed<F> {
+    fn poll_end(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let mut this = self.project();
+        if let Some(Poll::Ready(result)) = this.inner.as_pin_mut().map(|it| it.poll(cx)) {
+            return Poll::Ready(result);
+        }
+        let abandoned = this.abandoned.as_pin_mut();
+        if abandoned.is_some_and(|it| it.poll(cx).is_ready()) {
+            return Poll::Ready(Ok(this.clocks.ended(Outcome::Expired)));
+        }
+        if let Some(young) = this.young.as_mut().as_pin_mut() {
+            ready!(young.poll(cx));
+            this.young.set(None);
+            *this.over = Some(Box::pin(this.clocks.clone().over()));
+        }
+        let over = this.over.as_mut();
+        over.map_or(Poll::Pending, |it| it.as_mut().poll(cx).map(Ok))
+    }
+}
+
+/// The two clocks of one message.
 #[derive(Clone, Debug)]
-struct Limits {
+struct Clocks {
+    terms: Arc<DeadlineLayer>,
     since: Instant,
     away: Away,
     expires_at: Option<Instant>,
-    abandoned: Option<CancellationToken>,
+    at_most_once: bool,
+    mark: Mark,
 }
 
-impl Limits {
+impl Clocks {
+    /// Waits until one of them has run out.
+    async fn over(mut self) -> Outcome {
+        let watches_presence = self.terms.timeout.is_some() && !self.terms.runs_while_away;
+        loop {
+            let route_end = match self.look(Instant::now()) {
+                Ok(route_end) => route_end,
+                Err(outcome) => return outcome,
+            };
+            let presence = &self.terms.presence;
+            tokio::select! {
+                biased;
+                () = sleep_until(earlier(route_end, self.expires_at)) => {}
+                () = presence.clock_changed_from(route_end.is_some()), if watches_presence => {}
+            }
+        }
+    }
+
+    /// The end of the route's clock, or what is said of a message whose time is over.
+    fn look(&mut self, now: Instant) -> Result<Option<Instant>, Outcome> {
+        let route_end = self.route_end(now);
+        if self.expires_at.is_some_and(|at| at <= now) {
+            return Err(self.ended(Outcome::Expired));
+        }
+        if route_end.is_some_and(|at| at <= now) {
+            if self.mark.is_attempting() && self.mark.attempts() == 1 {
+                self.terms.stats.attempt_cut();
+            }
+            return Err(self.ended(Outcome::Dropped(DropCause::Expired)));
+        }
+        Ok(route_end)
+    }
+
     /// When the route's clock ends, if it does not stop again; `None` while it stands still or is off.
-    fn route_end(&mut self, terms: &DeadlineLayer, now: Instant) -> Option<Instant> {
-        let timeout = terms.timeout?;
-        if terms.runs_while_away {
+    fn route_end(&mut self, now: Instant) -> Option<Instant> {
+        let timeout = self.terms.timeout?;
+        if self.terms.runs_while_away {
             return Some(self.since + timeout);
         }
-        let presence = &terms.presence;
+        let presence = &self.terms.presence;
         // Also when it stands still: each absence is counted when it is over.
         let end = self.since + timeout + presence.away_in(&mut self.away, now);
         if !presence.runs() {
@@ -131,67 +228,23 @@ impl Limits {
         // Looked at only when it matters: a destination may be connected and take nothing at all.
         (end > now || !presence.is_blocked(now)).then_some(end)
     }
-}
 
-async fn run<F>(
-    inner: F,
-    terms: DeadlineLayer,
-    mut limits: Limits,
-    mark: Mark,
-) -> Result<Outcome, FabricError>
-where
-    F: Future<Output = Result<Outcome, FabricError>>,
-{
-    tokio::pin!(inner);
-    loop {
-        let now = Instant::now();
-        let route_end = limits.route_end(&terms, now);
-        let ran = terms.timeout.is_none() || route_end.is_some();
-        if limits.expires_at.is_some_and(|at| at <= now) {
-            return Ok(ended(Outcome::Expired, &terms, &mark));
-        }
-        if route_end.is_some_and(|at| at <= now) {
-            if mark.is_attempting() && mark.attempts() == 1 {
-                terms.stats.attempt_cut();
-            }
-            return Ok(ended(Outcome::Dropped(DropCause::Expired), &terms, &mark));
-        }
-        let wake = match (route_end, limits.expires_at) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-        let watches_presence = terms.timeout.is_some() && !terms.runs_while_away;
-        tokio::select! {
-            biased;
-            result = &mut inner => return result,
-            () = gone(limits.abandoned.as_ref()), if limits.abandoned.is_some() => {
-                return Ok(ended(Outcome::Expired, &terms, &mark));
-            }
-            () = sleep_until(wake), if wake.is_some() => {}
-            () = terms.presence.clock_changed_from(ran), if watches_presence => {}
+    fn ended(&self, outcome: Outcome) -> Outcome {
+        if self.at_most_once && self.mark.may_have_arrived() {
+            Outcome::Indeterminate
+        } else {
+            outcome
         }
     }
 }
 
-async fn gone(abandoned: Option<&CancellationToken>) {
-    match abandoned {
-        Some(abandoned) => abandoned.cancelled().await,
-        None => std::future::pending().await,
-    }
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    one.into_iter().chain(other).min()
 }
 
 async fn sleep_until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
-    }
-}
-
-/// What is said of a message whose time is over.
-fn ended(outcome: Outcome, terms: &DeadlineLayer, mark: &Mark) -> Outcome {
-    if terms.at_most_once && mark.may_have_arrived() {
-        Outcome::Indeterminate
-    } else {
-        outcome
     }
 }

@@ -171,7 +171,7 @@ impl Rules {
             for (name, value) in &set.meta {
                 envelope
                     .meta
-                    .push(name.clone(), value.clone())
+                    .push(name, value)
                     .map_err(|_full| Outcome::Dropped(DropCause::MetaTooLarge))?;
             }
         }

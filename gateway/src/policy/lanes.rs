@@ -149,6 +149,11 @@ impl Way {
         }
     }
 
+    /// Whether there is neither a lane nor a pace to wait for.
+    pub(super) fn is_free(&self) -> bool {
+        self.lanes.is_none() && self.pace.is_none() && self.tenant.get().is_none()
+    }
+
     /// Keeps the order of several lines while it lives.
     pub(super) fn line_up(&self) -> Option<MutexGuard<'_, ()>> {
         let lanes = self.lanes.as_ref()?;

@@ -32,6 +32,7 @@ pub mod admission;
 pub mod again;
 pub mod attempt;
 pub mod breaker;
+pub mod crew;
 pub mod dead;
 pub mod deadline;
 pub mod dedup;
@@ -70,10 +71,11 @@ use self::admission::{AdmissionLayer, Room};
 use self::again::{Again, Keeping};
 use self::attempt::AttemptTimeoutLayer;
 use self::breaker::BreakerLayer;
+use self::crew::Crew;
 use self::dead::{DeadEnd, DeadLayer};
 use self::deadline::DeadlineLayer;
 use self::dedup::DedupLayer;
-use self::detach::{Crew, DetachLayer};
+use self::detach::DetachLayer;
 use self::filter::{FilterLayer, Names, Rules};
 use self::flow::Flow;
 use self::forward::Forward;
@@ -102,7 +104,7 @@ pub struct RouteParts {
     pub presence: Arc<Presence>,
     /// Room in front of the destination.
     pub room: Arc<Room>,
-    /// Tasks of messages that wait.
+    /// Who sees messages to their ends.
     pub crew: Arc<Crew>,
     /// Whether an operator paused it.
     pub pause: Arc<Pause>,
@@ -314,7 +316,7 @@ where
     let spill = spill.filter(|_| matches!(terms.overflow, Overflow::Spill | Overflow::Block));
     let stack = ServiceBuilder::new()
         .layer(PauseLayer(Arc::clone(&parts.pause)))
-        .layer(DetachLayer(Arc::clone(&parts.crew)))
+        .layer(detach(parts, true))
         .layer(observe(parts, true))
         .layer(FilterLayer(Arc::clone(&terms.rules)))
         .layer(DedupLayer(terms.flow.seen.clone()))
@@ -322,6 +324,11 @@ where
         .layer(SpillLayer(spill))
         .service(below(terms.overflow, &dead));
     RouteService::from_boxed(stack)
+}
+
+fn detach(parts: &RouteParts, waits: bool) -> DetachLayer {
+    let crew = Arc::clone(&parts.crew);
+    DetachLayer { crew, waits }
 }
 
 /// What ends a message whose time is over. On a route that stops at messages `timeout` does so when their turn has come, else outside of
@@ -358,7 +365,7 @@ where
 {
     let stack = ServiceBuilder::new()
         .layer(PauseLayer(Arc::clone(&parts.pause)))
-        .layer(DetachLayer(Arc::clone(&parts.crew)))
+        .layer(detach(parts, false))
         .layer(observe(parts, false))
         .layer(FilterLayer(Arc::clone(&terms.rules)))
         .layer(DedupLayer(terms.flow.seen.clone()))

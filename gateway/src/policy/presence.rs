@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tower_layer::Layer;
@@ -355,7 +356,7 @@ pub struct Gate<S> {
 impl<S> Service<Attempt> for Gate<S>
 where
     S: Service<Attempt, Response = Outcome, Error = FabricError> + Clone + Send + 'static,
-    S::Future: Send,
+    S::Future: Send + 'static,
 {
     type Response = Outcome;
     type Error = FabricError;
@@ -366,20 +367,28 @@ where
     }
 
     fn call(&mut self, attempt: Attempt) -> Self::Future {
-        let clone = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, clone);
-        let presence = Arc::clone(&self.presence);
+        if self.presence.is_here() {
+            return Box::pin(self.pass(attempt));
+        }
+        let clone = self.clone();
+        let mut gate = std::mem::replace(self, clone);
+        attempt.mark.waiting();
         Box::pin(async move {
-            if !presence.is_here() {
-                attempt.mark.waiting();
-                presence.arrived().await;
-            }
-            attempt.mark.goes_to(&presence);
-            attempt.mark.attempting();
-            let result = inner.call(attempt.clone()).await;
-            attempt.mark.waiting();
-            result
+            gate.presence.arrived().await;
+            gate.pass(attempt).await
         })
+    }
+}
+
+impl<S: Service<Attempt>> Gate<S> {
+    fn pass(
+        &mut self,
+        attempt: Attempt,
+    ) -> impl Future<Output = Result<S::Response, S::Error>> + use<S> {
+        let mark = attempt.mark.clone();
+        mark.goes_to(&self.presence);
+        mark.attempting();
+        self.inner.call(attempt).inspect(move |_| mark.waiting())
     }
 }
 

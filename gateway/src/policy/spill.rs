@@ -41,7 +41,8 @@ use weida_bridge::{
 };
 
 use super::admission::{AdmissionLayer, Door, Room};
-use super::detach::{Begun, Crew};
+use super::crew::Crew;
+use super::detach::Begun;
 use super::message::{Attempt, Mark, Message};
 use super::observe::ObserveLayer;
 use super::presence::Presence;
@@ -352,7 +353,7 @@ impl Spill {
             ),
             false => (None, Some(held)),
         };
-        let work = Box::pin(async move {
+        self.crew.follow(came, async move {
             let _in_memory = once;
             let result = tokio::select! {
                 biased;
@@ -370,10 +371,6 @@ impl Spill {
                 spill.spool.forget(number).await;
             }
         });
-        // Polled here first: whoever comes next stands behind it.
-        if let Begun::Waits(work) = Begun::poll(work) {
-            self.crew.follow(came, work);
-        }
     }
 
     /// Until a message that nobody has tried yet has to make room for those of other keys.

@@ -17,9 +17,9 @@ use tower_layer::Layer;
 use tower_service::Service;
 use weida_bridge::{BoxFuture, Envelope, FabricError, Outcome};
 
+use super::crew::Crew;
 use super::dead::{Halt, why};
 use super::deadline::DeadlineLayer;
-use super::detach::Crew;
 use super::message::Attempt;
 use super::spill::{Below, guarded};
 

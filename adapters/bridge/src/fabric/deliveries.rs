@@ -182,12 +182,24 @@ impl DeliverySender {
         wants_reply: bool,
         deadline: Option<Instant>,
     ) -> Result<Settled, Closed> {
-        let Ok(slot) = self.sender.reserve().await else {
-            return Err(Closed::new(envelope));
-        };
-        let (delivery, settled) = Delivery::new(envelope, wants_reply, deadline);
-        slot.send(delivery);
-        Ok(settled)
+        match self.reserve().await {
+            Some(queue) => Ok(queue(envelope, wants_reply, deadline)),
+            None => Err(Closed::new(envelope)),
+        }
+    }
+
+    /// Waits for room, and gives what queues one message there as [`send`](Self::send) does; `None` when the adapter ended. Who waits
+    /// here need not hold the message meanwhile.
+    ///
+    /// # Cancel safety
+    /// Dropped, it loses its place in line.
+    pub async fn reserve(&self) -> Option<impl FnOnce(Envelope, bool, Option<Instant>) -> Settled> {
+        let slot = self.sender.reserve().await.ok()?;
+        Some(move |envelope, wants_reply, deadline| {
+            let (delivery, settled) = Delivery::new(envelope, wants_reply, deadline);
+            slot.send(delivery);
+            settled
+        })
     }
 
     /// Queues a message if there is room now.

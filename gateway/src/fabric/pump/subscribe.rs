@@ -1,10 +1,11 @@
 //! Routes that subscribe at a remote weida publisher.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -64,8 +65,11 @@ impl SubscribePump {
         let alone = (feeds.len() == 1).then(|| feeds[0].stack.clone());
         let collecting = Arc::new(Semaphore::new(MAX_COLLECTING));
         let mut backoff = Backoff::default();
+        let mut stopped = pin!(stop.cancelled());
+        // The place of the last copy, unless that one had to wait with it.
+        let mut used: Option<RouteService> = None;
         loop {
-            let mut place = alone.clone();
+            let mut place = used.take().or_else(|| alone.clone());
             while tasks.try_join_next().is_some() {}
             let next = async {
                 let collects = Arc::clone(&collecting)
@@ -78,9 +82,9 @@ impl SubscribePump {
                 let copy = next_copy(&self.subscriber, &mut backoff).await;
                 Ok(copy.map(|copy| (copy, collects)))
             };
-            let (transfer, collects) = tokio::select! {
+            let (mut transfer, collects) = tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 next = next => match next {
                     Ok(Some(copy)) => copy,
                     // The publisher's side failed; the address is dialled anew.
@@ -90,9 +94,11 @@ impl SubscribePump {
                 },
             };
             let feeds = Arc::clone(&feeds);
-            begin(&mut tasks, async move {
-                fan_in(&feeds, transfer, collects, place).await
-            });
+            let work = async move {
+                fan_in(&feeds, &mut transfer, collects, place.as_mut()).await;
+                place
+            };
+            used = begin(&mut tasks, work).flatten();
         }
         while tasks.join_next().await.is_some() {}
     }
@@ -119,9 +125,9 @@ async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<Inc
 /// lost, and counted, for that one only.
 async fn fan_in(
     feeds: &[Arc<Feed>],
-    mut transfer: IncomingTransfer,
+    transfer: &mut IncomingTransfer,
     collects: OwnedSemaphorePermit,
-    place: Option<RouteService>,
+    place: Option<&mut RouteService>,
 ) {
     let received_at = Instant::now();
     let topic = transfer.meta().topic.clone().unwrap_or_default();
@@ -148,7 +154,7 @@ async fn fan_in(
     let taking = || std::iter::once(first).chain(others.iter().copied());
     // As much as the most generous of them takes; what is too large for another one ends in that one's stack.
     let largest = taking().map(max_bytes).max().unwrap_or(0);
-    let collected = collect(&first.route, described, &mut transfer, received_at, largest).await;
+    let collected = collect(&first.route, described, transfer, received_at, largest).await;
     let envelope = match collected {
         Ok(envelope) => envelope,
         Err(refused) => {
@@ -157,20 +163,25 @@ async fn fan_in(
         }
     };
     drop(collects);
+    if let Some(place) = place {
+        // Called is taken; what becomes of it is counted below.
+        return drop(place.call(envelope));
+    }
     // Beside each other: a route that has no room holds up its own copies only.
     let others = others.into_iter().map(|feed| {
         let mut copy = envelope.clone();
         copy.route = feed.route.id().clone();
         note_spelling(&feed.route, &copy);
-        enter(feed, copy, None)
+        enter(feed, copy)
     });
-    let others = join_all(others.collect::<Vec<_>>());
-    join(enter(first, envelope, place), others).await;
+    let mut all: Vec<_> = others.collect();
+    all.insert(0, enter(first, envelope));
+    join_all(all).await;
 }
 
 /// Hands a copy to a route, or waits for room if few others do.
-async fn enter(feed: &Feed, envelope: Envelope, place: Option<RouteService>) {
-    let mut place = place.unwrap_or_else(|| feed.stack.clone());
+async fn enter(feed: &Feed, envelope: Envelope) {
+    let mut place = feed.stack.clone();
     let ready = match poll_fn(|cx| Poll::Ready(place.poll_ready(cx))).await {
         Poll::Ready(ready) => ready.is_ok(),
         Poll::Pending => {
