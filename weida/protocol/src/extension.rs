@@ -152,9 +152,10 @@ impl ExtensionsBuf {
             });
         }
         let at = self.position_of(key)?;
-        let mut pair = Vec::new();
-        write_pair(&mut pair, key, value);
-        self.raw.splice(at..at, pair);
+        // Written behind the others, which is where it nearly always belongs.
+        let behind = self.raw.split_off(at);
+        write_pair(&mut self.raw, key, value);
+        self.raw.extend_from_slice(&behind);
         self.pairs = self.pairs.saturating_add(1);
         Ok(())
     }

@@ -107,7 +107,7 @@ impl Crossing<'_> {
             ("nats.pending", from.pending),
             ("nats.timestamp", from.timestamp),
         ] {
-            say(name, &value.to_string());
+            say(name, itoa::Buffer::new().format(value));
         }
     }
 

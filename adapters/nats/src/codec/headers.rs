@@ -10,12 +10,16 @@ use super::error::BadHeaders;
 use super::limits::{MAX_HEADER_BYTES, MAX_HEADER_ENTRIES};
 
 const VERSION: &[u8] = b"NATS/1.0";
+/// Room that is made with the first header.
+const USUAL_BYTES: usize = 256;
 
 /// Headers in order, repeats kept. What is in here can be written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Headers {
-    entries: Vec<(Box<str>, Box<str>)>,
-    bytes: usize,
+    /// The lines of the block, as they are written.
+    lines: String,
+    /// How long each name is, and its value.
+    entries: Vec<(usize, usize)>,
 }
 
 impl Headers {
@@ -24,7 +28,7 @@ impl Headers {
     pub const fn new() -> Self {
         Self {
             entries: Vec::new(),
-            bytes: 0,
+            lines: String::new(),
         }
     }
 
@@ -36,7 +40,7 @@ impl Headers {
     /// headers are unchanged then.
     pub fn push(&mut self, name: &str, value: &str) -> Result<(), BadHeaders> {
         check_name(name.as_bytes())?;
-        if value.bytes().any(|byte| matches!(byte, b'\r' | b'\n')) {
+        if memchr::memchr2(b'\r', b'\n', value.as_bytes()).is_some() {
             return Err(BadHeaders::Value);
         }
         if self.entries.len() >= MAX_HEADER_ENTRIES {
@@ -45,14 +49,17 @@ impl Headers {
             });
         }
         let line = name.len().saturating_add(value.len()).saturating_add(4);
-        let bytes = self.bytes.saturating_add(line);
+        let bytes = self.lines.len().saturating_add(line);
         if bytes > MAX_HEADER_BYTES.saturating_sub(FRAME_BYTES) {
             return Err(BadHeaders::TooLong {
                 max_bytes: MAX_HEADER_BYTES,
             });
         }
-        self.bytes = bytes;
-        self.entries.push((name.into(), value.into()));
+        if self.is_empty() {
+            self.lines.reserve(USUAL_BYTES);
+        }
+        self.lines.extend([name, ": ", value, "\r\n"]);
+        self.entries.push((name.len(), value.len()));
         Ok(())
     }
 
@@ -67,7 +74,16 @@ impl Headers {
 
     /// Every header in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        self.entries.iter().map(|(name, value)| (&**name, &**value))
+        let mut rest = self.lines.as_str();
+        // Two bytes stand behind a name, and two behind a value.
+        let mut next = move |bytes| {
+            let (word, behind) = rest.split_at(bytes);
+            rest = behind.get(2..).unwrap_or_default();
+            word
+        };
+        self.entries
+            .iter()
+            .map(move |&(name, value)| (next(name), next(value)))
     }
 
     /// True without headers.
@@ -81,22 +97,17 @@ impl Headers {
     pub const fn wire_bytes(&self) -> usize {
         match self.entries.is_empty() {
             true => 0,
-            false => self.bytes.saturating_add(FRAME_BYTES),
+            false => self.lines.len().saturating_add(FRAME_BYTES),
         }
     }
 
     /// The block.
     #[must_use]
     pub fn to_block(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.bytes.saturating_add(FRAME_BYTES));
+        let mut out = BytesMut::with_capacity(self.lines.len().saturating_add(FRAME_BYTES));
         out.put_slice(VERSION);
         out.put_slice(b"\r\n");
-        for (name, value) in self.iter() {
-            out.put_slice(name.as_bytes());
-            out.put_slice(b": ");
-            out.put_slice(value.as_bytes());
-            out.put_slice(b"\r\n");
-        }
+        out.put_slice(self.lines.as_bytes());
         out.put_slice(b"\r\n");
         out.freeze()
     }
