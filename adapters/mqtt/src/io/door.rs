@@ -107,6 +107,9 @@ fn tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     // What it accepts inherits them, which spares five calls for each connection.
     prepare(&socket);
     socket.listen(BACKLOG)?;
+    // CONNACK acknowledges CONNECT, which spares a packet for each connection. Behind `listen`, which forgets it.
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_quickack(false)?;
     TcpListener::from_std(socket.into())
 }
 

@@ -96,7 +96,8 @@ pub(crate) struct Driver<I: Intakes> {
     tally: Tally,
     /// Receivers of what the client publishes in this pass.
     wakes: Wakes,
-    timer: Pin<Box<Sleep>>,
+    /// Made with the first deadline: one that is due at once would wake the reactor for each client that comes.
+    timer: Option<Pin<Box<Sleep>>>,
     now: Instant,
     /// The read buffer may hold a whole packet.
     undecoded: bool,
@@ -173,7 +174,7 @@ impl<I: Intakes> Driver<I> {
             #[cfg(feature = "scram")]
             asked: None,
             waiter,
-            timer: Box::pin(sleep_until(now)),
+            timer: None,
             now,
             undecoded,
             deaf: false,
@@ -549,10 +550,13 @@ impl<I: Intakes> Driver<I> {
         let Some(next) = others.into_iter().chain([silence]).flatten().min() else {
             return Ok(());
         };
-        if self.timer.is_elapsed() || next < self.timer.deadline() {
-            self.timer.as_mut().reset(next);
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::pin(sleep_until(next)));
+        if timer.is_elapsed() || next < timer.deadline() {
+            timer.as_mut().reset(next);
         }
-        if self.timer.as_mut().poll(cx).is_ready() {
+        if timer.as_mut().poll(cx).is_ready() {
             cx.waker().wake_by_ref();
         }
         Ok(())

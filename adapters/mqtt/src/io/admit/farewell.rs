@@ -155,5 +155,5 @@ async fn say_goodbye(stream: Stream, mut write: WriteBuffer, mut connection: Con
         // It said its last word and heard ours: closing is all that is left.
         return;
     }
-    close(stream, write).await;
+    Box::pin(close(stream, write)).await;
 }

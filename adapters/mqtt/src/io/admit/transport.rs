@@ -82,11 +82,14 @@ impl<I: Intakes> Opening<'_, I> {
                 }
             }
         };
-        let stream = tokio::select! {
-            biased;
-            stream = self.secure(stream) => stream?,
-            () = place.lost() => return self.displaced(),
-        };
+        if host.tls.is_some() || host.config.websocket.is_some() {
+            stream = tokio::select! {
+                biased;
+                // In a box: a handshake needs more room than all the rest of a login.
+                stream = Box::pin(self.secure(stream)) => stream?,
+                () = place.lost() => return self.displaced(),
+            };
+        }
         Some(Opened {
             stream,
             from,
