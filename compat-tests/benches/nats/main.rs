@@ -4,7 +4,7 @@
 //! cargo bench -p weida-compat-tests --bench nats -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer` runs one contender once.
+//! `--only ours|peer|third` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
 
@@ -23,6 +23,7 @@ mod client;
 mod publisher;
 
 mod ends;
+mod limit;
 mod plan;
 mod streams;
 mod subjects;

@@ -1,10 +1,10 @@
 //! The cases and what each must reach.
 
-use weida_compat_tests::figures::{Aim, Better};
+use weida_compat_tests::figures::{Aim, Better, Third};
 
 use super::ends::PAYLOAD_BYTES;
 use super::harness::{self, Contender, Options};
-use super::{peers, streams, subjects};
+use super::{limit, peers, streams, subjects};
 
 type Case = harness::Case<Work>;
 
@@ -29,7 +29,10 @@ const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) ->
         unit: "messages/s",
         better: Better::Higher,
         peer,
-        third: None,
+        third: match work {
+            Work::MqttToSubject { .. } => None,
+            _ => Some(Third::limit("a bare relay")),
+        },
         aim: Aim {
             ratio: Some(ratio),
             of_third: None,
@@ -76,7 +79,11 @@ pub(crate) async fn run(
 ) -> Result<Option<f64>, String> {
     let length = options.length();
     match (work, contender) {
-        (_, Contender::Third) => return Ok(None),
+        (Work::SubjectToWeida, Contender::Third) => limit::subject_to_weida(length).await,
+        (Work::WeidaToSubject, Contender::Third) => limit::weida_to_subject(length).await,
+        (Work::StreamToWeida, Contender::Third) => limit::stream_to_weida(length).await,
+        (Work::WeidaToStream, Contender::Third) => limit::weida_to_stream(length).await,
+        (Work::MqttToSubject { .. }, Contender::Third) => return Ok(None),
         (Work::SubjectToWeida, Contender::Ours) => subjects::into_weida(length).await,
         (Work::WeidaToSubject, Contender::Ours) => subjects::out_of_weida(length).await,
         (Work::SubjectToWeida | Work::WeidaToSubject, Contender::Peer) => {
@@ -85,7 +92,7 @@ pub(crate) async fn run(
             Ok(server.min(runtime))
         }
         (Work::StreamToWeida, Contender::Ours) => streams::into_weida(length).await,
-        (Work::StreamToWeida, Contender::Peer) => streams::pulled(length).await,
+        (Work::StreamToWeida, Contender::Peer) => streams::pulled(length, None).await,
         (Work::WeidaToStream, Contender::Ours) => streams::out_of_weida(length).await,
         (Work::WeidaToStream, Contender::Peer) => streams::published(length).await,
         (Work::MqttToSubject { qos }, Contender::Ours) => {

@@ -16,11 +16,11 @@ use super::ends::{self, PAYLOAD_BYTES, Receiver, SUBJECT};
 use super::gateway::Gateway;
 
 /// Messages in hand at once, the gateway's default.
-const IN_FLIGHT: usize = 256;
+pub(crate) const IN_FLIGHT: usize = 256;
 /// Messages asked for at once, the gateway's default.
 const BATCH: usize = 64;
 /// More than anybody takes out of a stream in a second.
-const A_SECOND: f64 = 60_000.0;
+const A_SECOND: f64 = 120_000.0;
 
 async fn ask(client: &Client, what: &str, body: Value) -> Value {
     let asked = client.request(format!("$JS.API.{what}"), body.to_string().into());
@@ -29,12 +29,12 @@ async fn ask(client: &Client, what: &str, body: Value) -> Value {
     answer
 }
 
-async fn stream(client: &Client) {
+pub(crate) async fn stream(client: &Client) {
     let config = json!({ "name": "BENCH", "subjects": ["bench.>"], "storage": "memory" });
     ask(client, "STREAM.CREATE.BENCH", config).await;
 }
 
-async fn last(client: &Client) -> u64 {
+pub(crate) async fn last(client: &Client) -> u64 {
     let info = ask(client, "STREAM.INFO.BENCH", json!({})).await;
     info["state"]["last_seq"].as_u64().unwrap()
 }
@@ -91,8 +91,11 @@ to = {{ weida = "{url}", pattern = "push" }}"#
     rate
 }
 
-/// The same consumer, read by a client that does nothing with the messages.
-pub(crate) async fn pulled(length: Length) -> Result<f64, String> {
+/// The same consumer, read by a client that does nothing with the messages, or nothing but push them `onward`.
+pub(crate) async fn pulled(
+    length: Length,
+    onward: Option<Arc<weida::Pusher>>,
+) -> Result<f64, String> {
     let server = ends::server().await;
     let client = ends::client(&server).await;
     let count = full_stream(&client, length).await;
@@ -104,14 +107,14 @@ pub(crate) async fn pulled(length: Length) -> Result<f64, String> {
     let arrived = Arc::new(Arrived::default());
     let mut pulling = JoinSet::new();
     for _ in 0..IN_FLIGHT / BATCH {
-        pulling.spawn(pull(client.clone(), arrived.clone()));
+        pulling.spawn(pull(client.clone(), onward.clone(), arrived.clone()));
     }
     let rate = ends::growth(async || arrived.get(), length).await;
     unless_dry(rate, &arrived, count)
 }
 
 /// Takes a batch, has each message acknowledged and the acknowledgement answered, and takes the next one.
-async fn pull(client: Client, arrived: Arc<Arrived>) {
+async fn pull(client: Client, onward: Option<Arc<weida::Pusher>>, arrived: Arc<Arrived>) {
     let inbox = client.new_inbox();
     let mut messages = client.subscribe(inbox.clone()).await.unwrap();
     let request = Bytes::from(json!({ "batch": BATCH }).to_string());
@@ -122,13 +125,29 @@ async fn pull(client: Client, arrived: Arc<Arrived>) {
         let mut acks = FuturesUnordered::new();
         for _ in 0..BATCH {
             let message = messages.next().await.unwrap();
-            acks.push(client.request(message.reply.unwrap(), "+ACK".into()));
+            let ack = client.request(message.reply.unwrap(), "+ACK".into());
+            let pushed = onward
+                .as_ref()
+                .map(|to| Box::pin(push(to, message.payload)));
+            acks.push(async {
+                if let Some(pushed) = pushed {
+                    pushed.await.ok()?;
+                }
+                ack.await.ok()
+            });
         }
         while let Some(answer) = acks.next().await {
-            answer.unwrap();
-            arrived.add(1);
+            arrived.add(answer.is_some().into());
         }
     }
+}
+
+/// Until its receipt.
+async fn push(pusher: &weida::Pusher, payload: Bytes) -> Result<(), weida::Error> {
+    let mut transfer = pusher.open(weida::TransferMeta::default()).await?;
+    transfer.write_chunk(payload).await?;
+    let settled = transfer.finish()?.settled().await;
+    settled.map_err(|failure| failure.into_error())
 }
 
 /// From a weida pusher through the gateway into a stream.
