@@ -52,19 +52,9 @@ impl Newcomers {
     ///
     /// Dropped, it loses its turn.
     pub async fn enter(self: &Arc<Self>) -> Option<Newcomer> {
-        let mut place = pin!(Arc::clone(&self.places).acquire_owned());
-        // Whoever waits makes one of those inside leave, and gives it time to do that.
-        let mut asked = None;
-        let place = loop {
-            let since = asked.or_else(|| self.lock().oldest());
-            tokio::select! {
-                biased;
-                place = &mut place => break place.ok()?,
-                () = sleep_until(since.unwrap_or_else(Instant::now) + SAFE) => {
-                    let now = Instant::now();
-                    asked = self.displace(now).then_some(now);
-                }
-            }
+        let place = match Arc::clone(&self.places).try_acquire_owned() {
+            Ok(place) => place,
+            Err(_full) => Box::pin(self.wait()).await?,
         };
         let (told, displaced) = oneshot::channel();
         let inside = Inside {
@@ -82,6 +72,23 @@ impl Newcomers {
             displaced,
             _place: place,
         })
+    }
+
+    async fn wait(&self) -> Option<OwnedSemaphorePermit> {
+        let mut place = pin!(Arc::clone(&self.places).acquire_owned());
+        // Whoever waits makes one of those inside leave, and gives it time to do that.
+        let mut asked = None;
+        loop {
+            let since = asked.or_else(|| self.lock().oldest());
+            tokio::select! {
+                biased;
+                place = &mut place => return place.ok(),
+                () = sleep_until(since.unwrap_or_else(Instant::now) + SAFE) => {
+                    let now = Instant::now();
+                    asked = self.displace(now).then_some(now);
+                }
+            }
+        }
     }
 
     /// The oldest has to make room, if it has had its time.

@@ -74,10 +74,9 @@ impl Access {
             }
         }
         let all = |filters: &[GrantFilter]| -> Vec<TopicFilter> {
-            let expanded = filters.iter().filter_map(|filter| filter.expand(&values));
-            let mut all: Vec<_> = expanded.collect();
-            // Most grants name one filter, and every connection has its own.
-            all.shrink_to_fit();
+            // No more room than that: most grants name one filter, and every connection has its own list.
+            let mut all = Vec::with_capacity(filters.len());
+            all.extend(filters.iter().filter_map(|filter| filter.expand(&values)));
             all
         };
         Ok(Self {

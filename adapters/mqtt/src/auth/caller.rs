@@ -13,6 +13,20 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
+    /// As it is displayed. The formatting machinery took a twentieth of a login for it.
+    pub(crate) fn to_text(self) -> String {
+        let Self::Net(SocketAddr::V4(addr)) = self else {
+            return self.to_string();
+        };
+        let mut digits = itoa::Buffer::new();
+        let mut text = String::with_capacity("255.255.255.255:65535".len());
+        for (octet, behind) in addr.ip().octets().into_iter().zip("...:".chars()) {
+            text.push_str(digits.format(octet));
+            text.push(behind);
+        }
+        text + digits.format(addr.port())
+    }
+
     /// What limits count by: this machine is one address, however it is reached.
     pub(crate) const fn ip(self) -> IpAddr {
         match self {

@@ -70,7 +70,8 @@ impl Who {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GrantFilter {
     pattern: Box<str>,
-    expands: bool,
+    /// The one filter of all connections, where it has no variable.
+    fixed: Option<TopicFilter>,
 }
 
 impl GrantFilter {
@@ -83,10 +84,10 @@ impl GrantFilter {
         let sample = VARIABLES
             .iter()
             .fold(text.to_owned(), |t, v| t.replace(v, "x"));
-        TopicFilter::parse(&sample)?;
+        let filter = TopicFilter::parse(&sample)?;
         Ok(Self {
             pattern: text.into(),
-            expands: VARIABLES.iter().any(|v| text.contains(v)),
+            fixed: (sample == text).then_some(filter),
         })
     }
 
@@ -98,8 +99,8 @@ impl GrantFilter {
     /// The filter for one connection, or `None` when a value it needs is absent or carries
     /// `/`, `+`, `#` or NUL: such a value never matches an expanding pattern.
     pub(crate) fn expand(&self, values: &Values<'_>) -> Option<TopicFilter> {
-        if !self.expands {
-            return TopicFilter::parse(&self.pattern).ok();
+        if self.fixed.is_some() {
+            return self.fixed.clone();
         }
         let text = expand(&self.pattern, values, |v| {
             !v.contains(['/', '+', '#', '\0'])

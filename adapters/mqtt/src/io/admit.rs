@@ -115,7 +115,7 @@ impl<'a, I: Intakes> Opening<'a, I> {
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
                 Ok(Ok(connect)) => connect,
                 Ok(Err(no)) => {
-                    self.refuse(stream, no, None, place).await;
+                    Box::pin(self.refuse(stream, no, None, place)).await;
                     return None;
                 }
                 Err(_) => {
@@ -134,7 +134,7 @@ impl<'a, I: Intakes> Opening<'a, I> {
         match admitted {
             Ok((admitted, entered)) => self.welcome(stream, &connect, admitted, entered),
             Err(no) => {
-                self.refuse(stream, no, Some(&connect), place).await;
+                Box::pin(self.refuse(stream, no, Some(&connect), place)).await;
                 None
             }
         }

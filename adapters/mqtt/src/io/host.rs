@@ -167,7 +167,7 @@ impl<I: Intakes> Host<I> {
             listener: Arc::clone(&self.name),
             principal: Some(login.principal.clone()),
             foreign: Arc::clone(client_id),
-            address: from.map(|from| from.to_string()),
+            address: from.map(Caller::to_text),
         };
         Link {
             login: Arc::new(login),

@@ -108,7 +108,7 @@ async fn part<I: Intakes>(
     let undecided = (!intake.is_idle()).then_some(undecided);
     drop((connected.claim, connected.counted));
     if let Some(undecided) = undecided {
-        finish(&host.finisher, intake, undecided).await;
+        Box::pin(finish(&host.finisher, intake, undecided)).await;
     }
     say_goodbye(stream, write, connection, end).await;
 }

@@ -17,7 +17,7 @@ use crate::acl::{Access, NoAccess};
 use crate::auth::{self, Accepted, Caller, Denied, Login};
 use crate::codec::{Connect, ReasonCode, Will};
 use crate::metrics::Cause;
-use crate::session::{Claim, Condition, Estate, Newcomer, NoClaim, Waiter};
+use crate::session::{Claim, Condition, Estate, Newcomer, NoClaim, Token, Waiter};
 
 /// A session that is claimed and not served yet.
 pub(super) struct Admitted {
@@ -123,7 +123,7 @@ impl<I: Intakes> Opening<'_, I> {
         });
         let mut waiter = Waiter::new(host.sessions.journal());
         let keeping = poll_fn(|cx| waiter.poll(kept, cx));
-        if timeout_at(self.deadline, keeping).await.is_err() {
+        if kept != Token::KEPT && timeout_at(self.deadline, keeping).await.is_err() {
             // The client hears that it is not in, so nothing of this attempt counts.
             return Err(no(ReasonCode::ServerUnavailable, Cause::Internal));
         }
@@ -149,7 +149,7 @@ impl<I: Intakes> Opening<'_, I> {
     ) -> Result<Accepted, Option<No>> {
         #[cfg(feature = "scram")]
         if connect.properties.authentication_method.is_some() {
-            return self.prove(stream, from, connect, place).await;
+            return Box::pin(self.prove(stream, from, connect, place)).await;
         }
         let certificate = stream.certificate();
         let login = Login {
