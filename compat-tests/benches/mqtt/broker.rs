@@ -23,7 +23,7 @@ pub(crate) async fn start(contender: Contender) -> Broker {
     match contender {
         Contender::Ours => gateway().await,
         Contender::Peer => mosquitto().await,
-        Contender::Third => third().await,
+        Contender::Third => of_our_own(rumqttd::FLAG).await,
     }
 }
 
@@ -60,11 +60,11 @@ async fn mosquitto() -> Broker {
     }
 }
 
-/// rumqttd is a library: a second process of this program serves it.
-async fn third() -> Broker {
+/// A second process of this program, which serves what `flag` says.
+pub(crate) async fn of_our_own(flag: &str) -> Broker {
     let address = FreePort::take().unwrap().release().unwrap();
     let process = Process::builder(std::env::current_exe().unwrap())
-        .args([rumqttd::FLAG, &address.to_string()])
+        .args([flag, &address.to_string()])
         .ready(Ready::Port(address))
         .spawn()
         .await

@@ -98,8 +98,7 @@ impl Target for Connecting {
 }
 
 /// Connections in a second.
-pub(crate) async fn connects(contender: Contender, length: Length) -> Result<f64, String> {
-    let broker = broker::start(contender).await;
+pub(crate) async fn connects(broker: broker::Broker, length: Length) -> Result<f64, String> {
     let load = harness::load(length, 0, CONNECTING);
     let run = load
         .run(|worker| Connecting {

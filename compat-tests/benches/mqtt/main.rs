@@ -13,6 +13,7 @@ mod harness;
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;
 
+mod bare;
 mod broker;
 mod client;
 mod exchange;
@@ -32,11 +33,17 @@ fn main() -> Result<(), String> {
     {
         return rumqttd::serve(arguments.get(1).map_or("", String::as_str));
     }
-    let options = Options::parse(arguments.into_iter())?;
     let reactor = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
+    if let [flag, address] = &*arguments
+        && flag == bare::FLAG
+    {
+        let served = reactor.block_on(bare::serve(address));
+        return served.map_err(|error| error.to_string());
+    }
+    let options = Options::parse(arguments.into_iter())?;
     reactor.block_on(harness::run(
         plan::CASES,
         &options,

@@ -3,7 +3,7 @@
 use weida_compat_tests::figures::{Aim, Better, Third};
 
 use super::harness::{self, Contender, Options};
-use super::{exchange, idle, into_weida};
+use super::{bare, broker, exchange, idle, into_weida};
 
 type Case = harness::Case<Work>;
 
@@ -18,6 +18,8 @@ pub(crate) enum Work {
     Latency { quantile: f64 },
     /// CONNECT, CONNACK, DISCONNECT, by eight clients.
     Connects,
+    /// The same, beside what the kernel alone allows.
+    BareConnects,
     /// What a connection with one subscription holds.
     IdleMemory,
     /// What ten thousand of them cost, above none.
@@ -156,6 +158,19 @@ pub(crate) const CASES: &[Case] = &[
         work: Work::Connects,
     },
     Case {
+        name: "connect and disconnect, beside the limit",
+        unit: "connects/s",
+        better: Better::Higher,
+        peer: "bare sockets",
+        third: None,
+        aim: Aim {
+            ratio: None,
+            of_third: None,
+            at_most: None,
+        },
+        work: Work::BareConnects,
+    },
+    Case {
         name: "memory of an idle connection with a subscription",
         unit: "KiB",
         better: Better::Lower,
@@ -189,7 +204,12 @@ pub(crate) async fn run(
         Work::IntoWeida { qos } => exchange::rate(contender, length, clean(qos, 1)).await,
         Work::Exchange(exchange) => exchange::rate(contender, length, exchange).await,
         Work::Latency { quantile } => exchange::latency(contender, length, quantile).await,
-        Work::Connects => exchange::connects(contender, length).await,
+        Work::BareConnects if contender == Contender::Peer => {
+            exchange::connects(broker::of_our_own(bare::FLAG).await, length).await
+        }
+        Work::Connects | Work::BareConnects => {
+            exchange::connects(broker::start(contender).await, length).await
+        }
         Work::IdleMemory => idle::memory(contender, clients(options)).await,
         Work::IdleTime => idle::time(contender, options.window * 3, clients(options)).await,
     }
