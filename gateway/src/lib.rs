@@ -15,7 +15,7 @@
 //! | Which key are we? | [`identity`] |
 //! | How do MQTT, AMQP, NATS and ZeroMQ get their configuration? | [`mqtt`], [`amqp`], [`nats`], [`zmq`]; who replaces an adapter when a reload changes it: `opened`; what they refuse of it: [`adapters`]; who knows passwords: [`logins`] |
 //! | What outlives the process? | [`store`]; what routes keep there: [`kept`] |
-//! | What do operators see? | [`admin`] (pages), [`metrics`] (series), [`state`] (what both read), [`logging`], [`audit`] |
+//! | What do operators see? | [`admin`] (pages), [`metrics`] (series), [`state`] (what both read), [`logging`], [`traces`], [`audit`] |
 //!
 //! # Life of a message
 //!
@@ -53,4 +53,5 @@ pub mod sockets;
 pub mod state;
 pub mod store;
 pub mod supervisor;
+pub mod traces;
 pub mod zmq;

@@ -3,7 +3,9 @@
 
 pub mod codes;
 mod flood;
+mod json;
 mod level;
+mod sink;
 
 use std::io::IsTerminal as _;
 
@@ -11,8 +13,10 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
+pub(crate) use flood::{LINES_PER_SECOND, limit};
 pub use level::{OverrideError, override_for};
 pub(crate) use level::{configured, fix, tick};
+pub(crate) use sink::Background;
 
 /// An error with its causes, in one line.
 pub(crate) fn line(error: &dyn std::error::Error) -> String {
@@ -70,7 +74,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
     let shown = filter.to_string();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| sink::Sink)
         // It would be told where the line could not be written, and a failure there is a panic: a full disk under the log,
         // or a collector that is gone, must not end what it watches.
         .log_internal_errors(false);
@@ -78,10 +82,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
         LogFormat::Json => {
             let builder = builder
                 .json()
-                .flatten_event(true)
-                // The list of spans holds the innermost one too.
-                .with_current_span(false)
-                .map_event_format(flood::Limited)
+                .event_format(json::Json)
                 .with_filter_reloading();
             let handle = builder.reload_handle();
             builder.finish().try_init()?;
@@ -101,10 +102,10 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
     Ok(())
 }
 
-/// Lines that were left out since the start because their site repeated too fast.
+/// Lines that were left out since the start because their site repeated too fast, or nobody read the log.
 #[must_use]
 pub fn suppressed() -> u64 {
-    flood::total()
+    flood::total() + sink::left_out()
 }
 
 /// Lines left out since this was last asked, by site: `module:line`.

@@ -28,6 +28,7 @@ use crate::audit::Audit;
 use crate::config::valid::Bind;
 use crate::grants::Refusals;
 use crate::route::RouteHandle;
+use crate::traces::Tracer;
 
 pub use self::events::{Event, Events};
 pub use self::history::{Lost, Past, Track};
@@ -115,6 +116,7 @@ pub struct State {
     refusals: ArcSwap<Vec<Arc<Refusals>>>,
     bindings: ArcSwap<Vec<(Arc<str>, Arc<Binding>)>>,
     runtime: OnceLock<Runtime>,
+    tracer: ArcSwap<Tracer>,
     pressure: OnceLock<Pressure>,
     certificates: ArcSwap<Vec<(Arc<str>, SystemTime)>>,
     requests: Requests,
@@ -156,6 +158,7 @@ impl State {
             refusals: ArcSwap::from_pointee(refusals),
             bindings: ArcSwap::default(),
             runtime: OnceLock::new(),
+            tracer: ArcSwap::default(),
             pressure: OnceLock::new(),
             certificates: ArcSwap::default(),
             requests: Requests::default(),
@@ -299,6 +302,15 @@ impl State {
     /// The weida runtime; set once.
     pub fn set_runtime(&self, runtime: Runtime) {
         let _: Result<(), Runtime> = self.runtime.set(runtime);
+    }
+
+    pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
+        self.tracer.store(tracer);
+    }
+
+    /// What became of recorded spans.
+    pub(crate) fn spans(&self) -> [(&'static str, u64); 3] {
+        self.tracer.load().counts()
     }
 
     /// The weida runtime, for its sums.

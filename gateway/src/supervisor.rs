@@ -46,6 +46,9 @@ use crate::{amqp, identity, mqtt};
 /// How often the main loop says that it comes round.
 const TICK: Duration = Duration::from_secs(1);
 
+/// How long the collector has for the last spans.
+const LAST_SPANS: Duration = Duration::from_millis(500);
+
 /// What a started process tells whoever started it.
 #[derive(Clone, Debug)]
 pub struct Started {
@@ -268,6 +271,7 @@ async fn run(
     if let Some(termini) = &left.amqp {
         amqp::show_links(&state, termini);
     }
+    state.set_tracer(Arc::clone(fabric.tracer()));
     state.set_runtime(runtime.clone());
     state.add_adapter(move || meter.samples());
     state.set_certificates(mqtt::certificates(&config));
@@ -279,6 +283,13 @@ async fn run(
     let mut sources = Scope::new(&never, config.gateway.drain_timeout);
     let mut dials = Scope::new(&never, config.gateway.drain_timeout);
     let mut adapters = Scope::new(&never, config.gateway.drain_timeout);
+    let mut exports = Scope::new(&never, LAST_SPANS);
+    let (tracer, name) = (
+        Arc::clone(fabric.tracer()),
+        Arc::clone(&config.gateway.name),
+    );
+    tracer.configure(config.telemetry.otlp.as_ref());
+    exports.spawn(tracer.export(name, exports.token().clone()));
     fabric.start(&mut sources, &mut dials);
     state.set_pressure(fabric.pressure());
     let memory = config.limits.memory.map(ArcSwap::from_pointee);
@@ -437,6 +448,7 @@ async fn run(
             }
         }
     };
+    abort.run_until_cancelled(exports.finish()).await;
     drop(pages);
     shown.note_life("stop");
     shown.audit().close();

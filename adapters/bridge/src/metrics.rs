@@ -176,7 +176,8 @@ metrics! {
     TLS_CERTIFICATE_EXPIRY: Gauge "tls_certificate_expiry_timestamp_seconds" [LISTENER] "When the listener's certificate ends, in seconds since 1970.";
     MEMORY_PRESSURE: Gauge "memory_pressure" [] "0 none, 1 refusing new sessions, 2 reading stopped.";
     ADMIN_REQUESTS: Counter "admin_requests_total" [HANDLER, CODE] "Requests to the admin service.";
-    LOG_SUPPRESSED: Counter "log_suppressed_total" [] "Log lines that repeated too fast.";
+    LOG_SUPPRESSED: Counter "log_suppressed_total" [] "Log lines that repeated too fast, or that nobody read in time.";
+    SPANS: Counter "spans_total" [RESULT] "Recorded spans: exported, queue_full, or not_taken by the collector.";
     AUDIT_LINES: Counter "audit_lines_total" [] "Audit lines written.";
 }
 

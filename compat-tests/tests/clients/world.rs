@@ -126,7 +126,7 @@ pub(crate) fn port(process: &Process, name: &str) -> u16 {
     let bound = lines
         .iter()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .find(|line| line["message"] == "listening" && line["listener"] == name);
+        .find(|line| line["msg"] == "listening" && line["listener"] == name);
     let bound = bound.unwrap_or_else(|| panic!("no {name} in {lines:#?}"));
     let addr = bound["addr"].as_str().unwrap();
     addr.rsplit(':').next().unwrap().parse().unwrap()

@@ -37,7 +37,7 @@ impl World {
         let bound = lines
             .iter()
             .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
-            .find(|line| line["message"] == "listening" && line["listener"] == "mqtt")
+            .find(|line| line["msg"] == "listening" && line["listener"] == "mqtt")
             .unwrap_or_else(|| panic!("no listener in {lines:#?}"));
         Self {
             addr: bound["addr"].as_str().unwrap().parse().unwrap(),

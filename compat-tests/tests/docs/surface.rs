@@ -111,14 +111,23 @@ fn id_4_no_root_store_and_no_bypass() {
             // An MQTT broker is no weida peer: its certificate may come from a public authority. [mqtt 13: TLS]
             .into_iter()
             .filter(|it| (*it, store) != ("adapters/mqtt", "rustls-native-certs"))
+            // Nor is a collector of spans.
+            .filter(|it| (*it, store) != ("gateway", "rustls-native-certs"))
             .map(|it| std::fs::read_to_string(root().join(it).join("Cargo.toml")).unwrap());
         for manifest in ours {
             assert!(!manifest.contains(store), "{store}");
         }
     }
-    for (name, text) in sources("adapters/mqtt/src") {
-        let dials = name.ends_with("client/dial.rs");
-        assert!(dials || !text.contains("rustls_native_certs"), "{name}");
+    for (folder, dials) in [
+        ("adapters/mqtt/src", "client/dial.rs"),
+        ("gateway/src", "traces/collector.rs"),
+    ] {
+        for (name, text) in sources(folder) {
+            assert!(
+                name.ends_with(dials) || !text.contains("rustls_native_certs"),
+                "{name}"
+            );
+        }
     }
     nowhere(
         &api(),

@@ -36,5 +36,6 @@ mod sockets;
 mod spilled;
 mod storms;
 mod told;
+mod traces;
 mod upgrade;
 mod world;

@@ -195,6 +195,7 @@ impl Common {
             USAGE
         })?;
         let format = self.log_format.unwrap_or(telemetry.format);
+        logging::limit(telemetry.lines_per_second);
         logging::start(filter, format).map_err(|error| {
             terminal::fail(&error);
             FAILED

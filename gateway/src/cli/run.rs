@@ -66,6 +66,7 @@ const LAST_FILES: Duration = Duration::from_millis(500);
 
 /// Runs it, and ends the runtime with it: a thread that waits for a file system that hangs keeps no process from ending.
 pub(super) fn to_end<T>(runtime: Runtime, running: impl Future<Output = T>) -> T {
+    let _log = crate::logging::Background::start();
     let ended = runtime.block_on(running);
     runtime.shutdown_timeout(LAST_FILES);
     ended

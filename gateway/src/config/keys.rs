@@ -232,7 +232,7 @@ pub(crate) const ROOT: &[Key] = &[
         "",
         "Health and metrics over HTTP.",
     ),
-    now("telemetry", Kind::Table(TELEMETRY), "", "Logs."),
+    now("telemetry", Kind::Table(TELEMETRY), "", "Logs and traces."),
     now(
         "tenant",
         Kind::Tables(TENANT),

@@ -64,6 +64,7 @@ use crate::kept::Kept;
 use crate::policy;
 use crate::policy::rate::{Member, Pace};
 use crate::route::RouteHandle;
+use crate::traces::{Recorder, Tracer};
 
 /// One weida listener before it is bound: its namespace and who may use it.
 #[derive(Clone, Debug)]
@@ -102,6 +103,8 @@ struct Ground {
     kept: Option<Arc<Kept>>,
     /// Hears who is told no.
     desk: RefusalDesk,
+    /// Hears of messages that are sampled.
+    tracer: Arc<Tracer>,
     /// By tenant.
     paces: HashMap<Arc<str>, Arc<Pace>>,
     /// Paths at which something is published here, under the configuration in force.
@@ -144,6 +147,7 @@ impl GatewayFabric {
             cut: cut.clone(),
             kept,
             desk: RefusalDesk::default(),
+            tracer: Arc::default(),
             paces: paces(config),
             published: Arc::default(),
         };
@@ -187,6 +191,12 @@ impl GatewayFabric {
     pub fn routes(&self) -> Vec<Arc<RouteHandle>> {
         let table = self.table.load();
         table.all().map(|(handle, _)| Arc::clone(handle)).collect()
+    }
+
+    /// What records the spans of its routes.
+    #[must_use]
+    pub fn tracer(&self) -> &Arc<Tracer> {
+        &self.ground.tracer
     }
 
     /// Where refusals are told.
@@ -321,6 +331,8 @@ impl<'a> Builder<'a> {
             // Set once: each configuration of a route has a way of its own.
             let _: Result<(), Member> = handle.terms().flow.way.tenant.set(pace.join());
         }
+        let recorder = || Recorder::new(&self.ground.tracer, config);
+        handle.terms().recorder.get_or_init(recorder);
         let entry = match (&config.from, &config.to) {
             (End::Foreign(_), End::Weida(to)) => self.ingress(&handle, to)?,
             (End::Weida(from), End::Foreign(_)) => self.egress(&handle, from)?,

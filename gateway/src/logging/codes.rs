@@ -316,6 +316,12 @@ pub const CODES: &[Code] = &[
         "Nothing it promised from then on would be certain. Look at the disk before you start it again.",
     ),
     code(
+        "TRC001",
+        "The collector takes no spans, and they are dropped.",
+        "`err` says why. Most often `telemetry.otlp.protocol` is not what that port speaks: `grpc` at 4317, `http/protobuf` at 4318. Messages go on as ever.",
+    ),
+    code("TRC002", "The collector takes spans again.", NOTHING),
+    code(
         "WEI002",
         "A message of a weida peer cannot be carried.",
         "`cause` and `reason` say why; the peer hears it.",

@@ -4,7 +4,7 @@
 //! gets every line of those levels.
 //!
 //! # Limits
-//! [`BURST`] lines of one site at once and [`PER_SECOND`] after that. Sites are places in this program: their number is fixed.
+//! `telemetry.log.rate_limit_per_site` in the long run, and [`BURST_SECONDS`] times as many at once. Sites are places in this program: their number is fixed.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,10 +17,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Lines that one site may write at once.
-const BURST: f64 = 100.0;
-/// Lines that one site may write in the long run, each second.
-const PER_SECOND: f64 = 10.0;
+/// A site may write the lines of so many seconds at once.
+const BURST_SECONDS: f64 = 10.0;
+/// Lines that one site may write in the long run, each second, unless the configuration says otherwise.
+pub(crate) const LINES_PER_SECOND: u32 = 10;
 
 static SITES: LazyLock<Mutex<Sites>> = LazyLock::new(Mutex::default);
 
@@ -43,7 +43,7 @@ where
         writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        if admit(event.metadata()) {
+        if admit(event.metadata()).is_some() {
             self.0.format_event(context, writer, event)
         } else {
             // Nothing formatted is nothing written.
@@ -52,9 +52,10 @@ where
     }
 }
 
-fn admit(meta: &Metadata<'_>) -> bool {
+/// `None`: the line is left out. Else how many were since the last one of its site.
+pub(super) fn admit(meta: &Metadata<'_>) -> Option<u64> {
     if *meta.level() > Level::INFO {
-        return true;
+        return Some(0);
     }
     let name = || match (meta.module_path(), meta.line()) {
         (Some(module), Some(line)) => format!("{module}:{line}"),
@@ -62,6 +63,12 @@ fn admit(meta: &Metadata<'_>) -> bool {
     };
     let mut sites = SITES.lock().unwrap_or_else(PoisonError::into_inner);
     sites.admit(meta.callsite(), name, Instant::now())
+}
+
+/// Sets the rate of every site.
+pub(crate) fn limit(lines_per_second: u32) {
+    let mut sites = SITES.lock().unwrap_or_else(PoisonError::into_inner);
+    sites.per_second = Some(lines_per_second);
 }
 
 /// Lines left out since the start.
@@ -80,6 +87,7 @@ pub(super) fn news() -> Vec<(String, u64)> {
 #[derive(Debug, Default)]
 struct Sites {
     known: HashMap<Identifier, Site>,
+    per_second: Option<u32>,
     left_out: u64,
 }
 
@@ -89,27 +97,39 @@ struct Site {
     /// Lines it may write at `at`.
     room: f64,
     at: Instant,
+    /// Since the main loop summed up.
     left_out: u64,
+    /// Since its last line.
+    suppressed: u64,
 }
 
 impl Sites {
-    fn admit(&mut self, site: Identifier, name: impl FnOnce() -> String, now: Instant) -> bool {
+    fn admit(
+        &mut self,
+        site: Identifier,
+        name: impl FnOnce() -> String,
+        now: Instant,
+    ) -> Option<u64> {
+        let per_second = f64::from(self.per_second.unwrap_or(LINES_PER_SECOND));
+        let burst = per_second * BURST_SECONDS;
         let site = self.known.entry(site).or_insert_with(|| Site {
             name: name(),
-            room: BURST,
+            room: burst,
             at: now,
             left_out: 0,
+            suppressed: 0,
         });
-        let grown = now.saturating_duration_since(site.at).as_secs_f64() * PER_SECOND;
-        site.room = (site.room + grown).min(BURST);
+        let grown = now.saturating_duration_since(site.at).as_secs_f64() * per_second;
+        site.room = (site.room + grown).min(burst);
         site.at = now;
         if site.room >= 1.0 {
             site.room -= 1.0;
-            return true;
+            return Some(std::mem::take(&mut site.suppressed));
         }
         site.left_out += 1;
+        site.suppressed += 1;
         self.left_out += 1;
-        false
+        None
     }
 
     fn news(&mut self) -> Vec<(String, u64)> {
@@ -150,7 +170,7 @@ mod tests {
         let mut sites = Sites::default();
         let begun = Instant::now();
         let (here, there) = (|| Identifier(&HERE), || Identifier(&THERE));
-        let mut written = |site, at| sites.admit(site, || "here:7".to_owned(), at);
+        let mut written = |site, at| sites.admit(site, || "here:7".to_owned(), at).is_some();
         let at_once = (0..1000).filter(|_| written(here(), begun)).count();
         assert_eq!(at_once, 100);
         assert!(written(there(), begun), "another site");
@@ -159,5 +179,9 @@ mod tests {
         assert_eq!(after, 20);
         assert_eq!(sites.news(), [("here:7".to_owned(), 900 + 980)]);
         assert_eq!((sites.news().len(), sites.left_out), (0, 1880));
+        sites.per_second = Some(2);
+        let next =
+            [(); 3].map(|()| sites.admit(here(), String::new, later + Duration::from_secs(1)));
+        assert_eq!(next, [Some(980), Some(0), None]);
     }
 }

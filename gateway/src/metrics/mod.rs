@@ -130,6 +130,9 @@ fn admin(page: &mut Page, state: &State) {
     }
     let left_out = Value::Counter(logging::suppressed());
     page.put(names::LOG_SUPPRESSED, &[], left_out);
+    for (result, count) in state.spans() {
+        page.put(names::SPANS, &[("result", result)], Value::Counter(count));
+    }
     let lines = Value::Counter(state.audit().written());
     page.put(names::AUDIT_LINES, &[], lines);
     for (result, count) in state.reloads().counts() {

@@ -53,7 +53,7 @@ pub mod spill;
 pub mod stats;
 pub mod stop;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -92,6 +92,7 @@ use self::stop::{StopLayer, Stops};
 use crate::config::valid::{
     DeadLetterBounds, DeadLetterTo, End, ForeignEnd, Overflow, RouteConfig,
 };
+use crate::traces::Recorder;
 
 /// Everything one route's stack shares with whoever watches it.
 #[derive(Clone, Debug)]
@@ -141,6 +142,8 @@ pub struct Terms {
     pub retry: Arc<RetryTerms>,
     /// Order, pace, breaker, ids.
     pub flow: Flow,
+    /// Who records its spans; set before its stack is built.
+    pub recorder: OnceLock<Arc<Recorder>>,
 }
 
 impl Terms {
@@ -225,6 +228,7 @@ impl Terms {
                 flow: is_fan_out.then(|| flow.clone()),
             }),
             flow,
+            recorder: OnceLock::new(),
             retry: RetryTerms::new(
                 &config.retry,
                 repeatable,
@@ -292,7 +296,7 @@ where
             always: terms.stores_all,
             at_most_once: terms.at_most_once,
             keyed: lanes.is_some_and(|it| it.are_several()),
-            observe: observe(parts, true),
+            observe: observe(parts, terms, true),
             presence: Arc::clone(&parts.presence),
             crew: Arc::clone(&parts.crew),
         })
@@ -308,7 +312,7 @@ where
         turn: Below::new(turn),
         stops: matches!(terms.dead_end, DeadEnd::Stop(_)),
         spill: spill.clone(),
-        observe: observe(parts, true),
+        observe: observe(parts, terms, true),
         crew: Arc::clone(&parts.crew),
         runtime: Handle::try_current().ok(),
     });
@@ -317,7 +321,7 @@ where
     let stack = ServiceBuilder::new()
         .layer(PauseLayer(Arc::clone(&parts.pause)))
         .layer(detach(parts, true))
-        .layer(observe(parts, true))
+        .layer(observe(parts, terms, true))
         .layer(FilterLayer(Arc::clone(&terms.rules)))
         .layer(DedupLayer(terms.flow.seen.clone()))
         .layer(ShareLayer)
@@ -366,19 +370,20 @@ where
     let stack = ServiceBuilder::new()
         .layer(PauseLayer(Arc::clone(&parts.pause)))
         .layer(detach(parts, false))
-        .layer(observe(parts, false))
+        .layer(observe(parts, terms, false))
         .layer(FilterLayer(Arc::clone(&terms.rules)))
         .layer(DedupLayer(terms.flow.seen.clone()))
         .service(foot);
     RouteService::from_boxed(stack)
 }
 
-fn observe(parts: &RouteParts, waits: bool) -> ObserveLayer {
+fn observe(parts: &RouteParts, terms: &Terms, waits: bool) -> ObserveLayer {
     ObserveLayer {
         ledger: Arc::clone(&parts.ledger),
         stats: Arc::clone(&parts.stats),
         started: parts.started,
         waits,
+        recorder: terms.recorder.get().cloned(),
     }
 }
 

@@ -15,6 +15,7 @@ use weida_bridge::{DropCause, Envelope, FabricError, FabricErrorKind, Ledger, Li
 
 use super::message::{Mark, Message};
 use super::stats::RouteStats;
+use crate::traces::{Recorder, Recording};
 
 /// Builds [`Observe`] services.
 #[derive(Clone, Debug)]
@@ -27,6 +28,8 @@ pub struct ObserveLayer {
     pub started: Instant,
     /// False for a stack that never waits: its messages need no mark.
     pub waits: bool,
+    /// Makes the spans of messages that are sampled.
+    pub recorder: Option<Arc<Recorder>>,
 }
 
 impl<S> Layer<S> for ObserveLayer {
@@ -60,6 +63,7 @@ impl ObserveLayer {
                 started: self.started,
                 received_at: None,
                 kept,
+                recording: None,
             },
         }
     }
@@ -85,7 +89,9 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, envelope: Envelope) -> Self::Future {
+    fn call(&mut self, mut envelope: Envelope) -> Self::Future {
+        let recorder = self.terms.recorder.as_ref();
+        let recording = recorder.and_then(|it| it.begin(&mut envelope));
         let life = self.terms.ledger.born(envelope.payload.len());
         let received_at = envelope.received_at;
         let mark = if self.terms.waits {
@@ -101,6 +107,7 @@ where
             started: self.terms.started,
             received_at: Some(received_at),
             kept: None,
+            recording,
         };
         Observed {
             inner: self.inner.call(Message { envelope, mark }),
@@ -149,6 +156,7 @@ struct Observation {
     received_at: Option<Instant>,
     /// Payload bytes of the row that stays until it ends.
     kept: Option<usize>,
+    recording: Option<Box<Recording>>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -180,6 +188,7 @@ impl Observation {
 
     fn end(&mut self, result: &Result<Outcome, FabricError>) {
         let Some(life) = self.life.take() else { return };
+        self.record(result);
         let now = Instant::now();
         if let Some(received_at) = self.received_at {
             self.stats.ended(now.saturating_duration_since(received_at));
@@ -204,9 +213,13 @@ impl Observation {
             }),
         }
     }
-}
 
-impl Observation {
+    fn record(&mut self, result: &Result<Outcome, FabricError>) {
+        if let Some(recording) = self.recording.take() {
+            recording.end(result, self.mark.attempts(), self.mark.awaited_since());
+        }
+    }
+
     /// It waits on the disk as before.
     fn back(&self, life: Life) {
         life.ledger().shelve(self.kept.unwrap_or_default());
@@ -218,6 +231,7 @@ impl Drop for Observation {
     fn drop(&mut self) {
         // Cut at the end of a drain, or abandoned by whoever had to poll it.
         if let Some(life) = self.life.take() {
+            self.record(&Err(FabricErrorKind::Closed.into()));
             if let Some(received_at) = self.received_at {
                 self.stats.ended(received_at.elapsed());
             }

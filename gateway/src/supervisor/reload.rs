@@ -267,6 +267,10 @@ impl Running {
         self.access.renew(&config.admin);
         certificates.into_iter().for_each(Renewed::commit);
         logging::configured(&config.telemetry.level);
+        logging::limit(config.telemetry.lines_per_second);
+        self.fabric
+            .tracer()
+            .configure(config.telemetry.otlp.as_ref());
         let state = &self.state;
         state.set_routes(self.fabric.routes());
         state.set_certificates(mqtt::certificates(&config));

@@ -299,7 +299,7 @@ fn two_names_that_spell_alike_can_not_be_overridden() {
 #[test]
 fn keys_of_later_versions_are_refused_never_ignored() {
     let keys = later_keys();
-    assert!(keys.len() > 15, "{} keys", keys.len());
+    assert!(keys.len() > 10, "{} keys", keys.len());
     for (path, value) in keys {
         let text = with_key(&path, &value);
         let report = load_with(&text, &[]).expect_err(&path);

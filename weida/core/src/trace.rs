@@ -117,6 +117,23 @@ impl fmt::Display for TraceContext {
     }
 }
 
+/// As much of a `tracestate` as fits [`MAX_TRACESTATE_BYTES`]: whole entries, from the left. `None` when not even the first one does.
+///
+/// ```
+/// use weida_core::trace::fit_tracestate;
+///
+/// let long = "x".repeat(600);
+/// assert_eq!(fit_tracestate("a=1,b=2"), Some("a=1,b=2"));
+/// assert_eq!(fit_tracestate(&format!("a=1,b=2,c={long}")), Some("a=1,b=2"));
+/// assert_eq!(fit_tracestate(&format!("c={long},a=1")), None);
+/// ```
+pub fn fit_tracestate(state: &str) -> Option<&str> {
+    let Some(head) = state.as_bytes().get(..=MAX_TRACESTATE_BYTES) else {
+        return Some(state);
+    };
+    state.get(..head.iter().rposition(|byte| *byte == b',')?)
+}
+
 fn hex<const N: usize>(digits: &[u8]) -> Result<[u8; N], TraceError> {
     let mut bytes = [0; N];
     for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {

@@ -150,7 +150,7 @@ impl Connector {
         let goodbye = Duration::from_secs(2);
         let mut connections = Scope::new(&CancellationToken::new(), goodbye);
         for link in links {
-            let span = info_span!("broker", name = %link.broker.name, purpose = link.purpose);
+            let span = info_span!("broker", broker = %link.broker.name, purpose = link.purpose);
             let stop = connections.token().clone();
             connections.spawn(link.run(stop).instrument(span));
         }

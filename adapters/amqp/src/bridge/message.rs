@@ -8,7 +8,7 @@ use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
 use weida_bridge::{
     DropCause, Envelope, Meta, MetaError, MetaNames, Outcome, Refusal, Reply, RouteId, Trace, Via,
 };
-use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_core::trace::fit_tracestate;
 use weida_core::{Topic, TraceContext};
 
 use super::names::{ERROR, PEER, VIA, is_forged};
@@ -107,8 +107,8 @@ impl Crossing<'_> {
                 ("traceparent", Some(text)) if TraceContext::parse_traceparent(text).is_ok() => {
                     parent = Some(text.to_owned());
                 }
-                ("tracestate", Some(text)) if text.len() <= MAX_TRACESTATE_BYTES => {
-                    state = Some(text.to_owned());
+                ("tracestate", Some(text)) => {
+                    state = fit_tracestate(text).map(str::to_owned);
                 }
                 _ if is_forged(name) => left_out.reserved += 1,
                 _ if stays(name) => {}

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
 use weida_bridge::{DropCause, Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
 use weida_core::TraceContext;
-use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_core::trace::fit_tracestate;
 
 use super::names::{ERROR, PEER, VIA, is_forged};
 use super::text::{TAG, read, spell};
@@ -95,8 +95,8 @@ impl Crossing<'_> {
                 {
                     parent = Some(text.to_string());
                 }
-                ("tracestate", Value::Text(text)) if text.len() <= MAX_TRACESTATE_BYTES => {
-                    state = Some(text.to_string());
+                ("tracestate", Value::Text(text)) => {
+                    state = fit_tracestate(text).map(str::to_owned);
                 }
                 // The broker's own, told below.
                 ("x-delivery-count" | "x-death", _) => {}

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
 use weida_bridge::{Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
 use weida_core::TraceContext;
-use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_core::trace::fit_tracestate;
 
 use super::names::{ERROR, OWN, PEER, VIA, is_forged};
 use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
@@ -108,8 +108,8 @@ impl Crossing<'_> {
                 "traceparent" if parent.is_none() && is_traceparent(value) => {
                     parent = Some(value.to_owned());
                 }
-                "tracestate" if state.is_none() && value.len() <= MAX_TRACESTATE_BYTES => {
-                    state = Some(value.to_owned());
+                "tracestate" if state.is_none() => {
+                    state = fit_tracestate(value).map(str::to_owned);
                 }
                 // What is no mark of any gateway suppresses nothing and does not cross; whether a mark
                 // lets the message pass is decided in the route.

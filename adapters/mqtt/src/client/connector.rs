@@ -144,7 +144,7 @@ impl MqttConnector {
         // A little more than the links give themselves, so that they say goodbye.
         let mut scope = Scope::new(&stop, drain + Duration::from_secs(3));
         for link in links {
-            let span = info_span!("broker", name = %link.memory.broker.name, link = link.number);
+            let span = info_span!("broker", broker = %link.memory.broker.name, link = link.number);
             let stop = scope.token().clone();
             scope.spawn(link.run(stop).instrument(span));
         }

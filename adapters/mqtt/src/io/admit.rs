@@ -50,7 +50,7 @@ pub(crate) async fn drive<I: Intakes>(
     };
     let session = connected.claim.attached.session();
     let claimed_id = &session.key().foreign_id;
-    let span = info_span!("session", number = session.number(), ?claimed_id);
+    let span = info_span!("session", session = session.number(), ?claimed_id);
     Box::pin(run(host, connected, driver, stop))
         .instrument(span)
         .await;

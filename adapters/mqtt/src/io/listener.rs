@@ -139,7 +139,7 @@ impl<I: Intakes> Listener<I> {
                     let host = site.now();
                     host.metrics.accepted.add(1);
                     let driven = drive(Arc::clone(&host), stream, from, stop.clone());
-                    let span = info_span!("connection", listener = %host.name, %from);
+                    let span = info_span!("connection", listener = %host.name, addr = %from);
                     connections.spawn(driven.instrument(span));
                 }
                 Some(Err(source)) => {

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
 use weida_bridge::{DropCause, Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
 use weida_core::TraceContext;
-use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_core::trace::fit_tracestate;
 
 use super::names::{PEER, VIA, is_forged};
 use crate::client::Incoming;
@@ -49,8 +49,8 @@ impl Crossing<'_> {
                 TRACEPARENT if TraceContext::parse_traceparent(value).is_ok() => {
                     parent = Some(value.to_owned());
                 }
-                TRACESTATE if value.len() <= MAX_TRACESTATE_BYTES => state = Some(value.to_owned()),
-                TRACEPARENT | TRACESTATE => {}
+                TRACESTATE => state = fit_tracestate(value).map(str::to_owned),
+                TRACEPARENT => {}
                 // What is no mark of any gateway suppresses nothing and does not cross; whether a mark lets the message
                 // pass is decided in the route.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),

@@ -145,7 +145,7 @@ impl NatsConnector {
         for link in links {
             let route = link.route.as_ref();
             let route = route.map(|(route, _)| tracing::field::display(route));
-            let span = info_span!("broker", name = %link.broker, route);
+            let span = info_span!("broker", broker = %link.broker, route);
             (link.run)(&mut scope, span);
         }
         let mut panicked = false;

@@ -16,6 +16,7 @@ mod route;
 mod sessions;
 mod shared;
 mod store;
+mod telemetry;
 mod tenant;
 mod validity;
 mod view;
@@ -50,8 +51,8 @@ pub(crate) fn build(
     let identity = process::identity(&root, &folder, gateway.as_ref(), report);
     let data_dir = gateway.as_ref().map(|it| it.data_dir.as_path());
     let admin = process::admin(&root, &folder, data_dir, inline, report);
-    let audit = process::audit(&root, data_dir.unwrap_or_else(|| Path::new("")));
-    let telemetry = process::telemetry(&root, report);
+    let audit = telemetry::audit(&root, data_dir.unwrap_or_else(|| Path::new("")));
+    let telemetry = telemetry::telemetry(&root, &folder, report);
     let store = store::settings(&root, gateway.as_ref());
     route::references(&root, report);
     let mut listen = listen::listeners(&root, &folder, &limits, &store, report);

@@ -1,4 +1,4 @@
-//! `[gateway]`, `[identity]`, `[limits]`, `[admin]`, `[telemetry]`.
+//! `[gateway]`, `[identity]`, `[limits]`, `[admin]`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -8,15 +8,13 @@ use super::super::Role;
 use super::super::report::{Report, Severity};
 use super::super::units::parse_size;
 use super::super::valid::{
-    Admin, AdminSocket, AuditSettings, AuditTo, ClientLimits, Gateway, Identity, Limits,
-    MemoryLimits, Telemetry, TrustEntry,
+    Admin, AdminSocket, ClientLimits, Gateway, Identity, Limits, MemoryLimits, TrustEntry,
 };
 use super::Folder;
 use super::files;
 use super::listen::Built;
 use super::memory::machine_memory;
 use super::view::View;
-use crate::logging::LogFormat;
 
 pub(super) fn gateway(
     root: &View<'_>,
@@ -386,41 +384,4 @@ pub(super) fn admin(
             _ => Role::Admin,
         },
     })
-}
-
-pub(super) fn audit(root: &View<'_>, data_dir: &Path) -> AuditSettings {
-    let view = root.table_or_empty("telemetry").table_or_empty("audit");
-    let file = view.text("file").map_or("audit.jsonl", |it| it.text);
-    AuditSettings {
-        to: match file {
-            "stderr" => AuditTo::Stderr,
-            file => AuditTo::File(data_dir.join(file)),
-        },
-        rotate_bytes: view.bytes("rotate_bytes").unwrap_or(64 << 20) as u64,
-        keep: view.int("keep").unwrap_or(8),
-    }
-}
-
-pub(super) fn telemetry(root: &View<'_>, report: &mut Report) -> Telemetry {
-    let log = root.table_or_empty("telemetry").table_or_empty("log");
-    let format = match log.text("format").map(|it| it.text) {
-        Some("json") => LogFormat::Json,
-        _ => LogFormat::Text,
-    };
-    let level = log.text("level").map_or("info", |it| it.text);
-    if let Err(error) = crate::logging::parse_filter(level) {
-        let help = "`info`, or per target: `info,weida_mqtt=debug`".to_owned();
-        let message = format!("{level:?} is no log level: {error}");
-        report.error(
-            "E008",
-            log.at("level"),
-            &log.key_path("level"),
-            message,
-            help,
-        );
-    }
-    Telemetry {
-        format,
-        level: level.to_owned(),
-    }
 }

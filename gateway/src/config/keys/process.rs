@@ -1,7 +1,7 @@
 //! Keys of the process: `[gateway]`, `[identity]`, `[store]`, `[limits]`, `[admin]`, `[telemetry]`.
 
 use super::{
-    DAY, GIB, HOUR, KIB, Key, Kind, MAX_MESSAGE, MIB, Word, YEAR, has, later, later_but, now, soon,
+    DAY, GIB, HOUR, KIB, Key, Kind, MAX_MESSAGE, MIB, Word, YEAR, has, later_but, now, soon,
 };
 
 pub(super) const GATEWAY: &[Key] = &[
@@ -366,7 +366,12 @@ pub(super) const TELEMETRY: &[Key] = &[
         "",
         "Who changed what, and who was refused: one JSON object a line, each with the SHA-256 of the line before it.",
     ),
-    later_but("otlp", Kind::Table(OTLP), &[]),
+    now(
+        "otlp",
+        Kind::Table(OTLP),
+        "",
+        "A collector for the spans of sampled messages. Traces are handed on without one too.",
+    ),
 ];
 
 const LOG: &[Key] = &[
@@ -382,7 +387,12 @@ const LOG: &[Key] = &[
         "`\"info\"`",
         "`error`, `warn`, `info`, `debug`, `trace`, or a filter per target.",
     ),
-    later("rate_limit_per_site", Kind::Any),
+    now(
+        "rate_limit_per_site",
+        Kind::Str,
+        "`\"10/s\"`",
+        "Lines that one place of the program may log in the long run; ten seconds' worth at once.",
+    ),
 ];
 
 const AUDIT: &[Key] = &[
@@ -407,7 +417,28 @@ const AUDIT: &[Key] = &[
 ];
 
 const OTLP: &[Key] = &[
-    later_but("endpoint", Kind::Str, &[""]),
-    later_but("protocol", Kind::Any, &["grpc"]),
-    later_but("sample_ratio", Kind::Float(0.0, 1.0), &["0", "0.0"]),
+    now(
+        "endpoint",
+        Kind::Str,
+        "`\"\"`",
+        "`http://HOST:PORT` or `https://HOST:PORT`. Empty: no span is recorded.",
+    ),
+    now(
+        "protocol",
+        Kind::Choice(&[has("grpc"), has("http/protobuf")]),
+        "`\"grpc\"`",
+        "Collectors usually have the first at port 4317, the second at 4318.",
+    ),
+    now(
+        "sample_ratio",
+        Kind::Float(0.0, 1.0),
+        "`0.0`",
+        "Share of the messages without a trace that begin one here.",
+    ),
+    now(
+        "ca_file",
+        Kind::Str,
+        "those of the system",
+        "Authorities that vouch for the collector, PEM.",
+    ),
 ];

@@ -11,6 +11,7 @@ mod listen;
 mod nats;
 mod route;
 mod store;
+mod telemetry;
 mod tenant;
 mod zmq;
 
@@ -22,7 +23,6 @@ use std::time::Duration;
 use weida_core::Fingerprint;
 
 use crate::config::{Loaded, Role};
-use crate::logging::LogFormat;
 
 pub use access::{Allow, Credential, Glob, Grant, Rate, Who};
 pub use amqp::{
@@ -46,6 +46,7 @@ pub use route::{
     ForeignEnd, MqttEnd, OnFull, Overflow, ReplyMode, Retry, RouteConfig, Transform, WeidaEnd,
 };
 pub use store::{Engine, StoreSettings, SyncMode};
+pub use telemetry::{Otlp, OtlpProtocol, Telemetry};
 pub use tenant::Tenant;
 pub use zmq::{
     CurveKey, CurveSecret, FrameLayout, OnError, SocketOptions, SocketPattern, TopicEncoding,
@@ -328,15 +329,6 @@ pub enum AuditTo {
     File(PathBuf),
     /// Into the log, with code `AUD001`.
     Stderr,
-}
-
-/// `[telemetry]`: log output.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Telemetry {
-    /// Text for people or JSON lines. Default text.
-    pub format: LogFormat,
-    /// Filter as `tracing` writes it: `info`, `weida_mqtt=debug,info`. Default `info`.
-    pub level: String,
 }
 
 /// A value that never prints and is wiped when dropped.

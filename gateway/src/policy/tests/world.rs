@@ -394,6 +394,7 @@ impl World {
 
 pub(super) fn terms(setup: &Setup, parts: &RouteParts) -> Terms {
     Terms {
+        recorder: std::sync::OnceLock::new(),
         overflow: setup.overflow,
         spill_bytes: setup.bytes,
         stores_all: setup.stores_all,

@@ -130,7 +130,7 @@ impl Connector {
         // Last words included, which have two seconds.
         let mut routes = Scope::new(&stop, drain + Duration::from_secs(3));
         for dialler in diallers {
-            let span = info_span!("broker", name = %dialler.broker.name, number = dialler.number);
+            let span = info_span!("broker", broker = %dialler.broker.name, number = dialler.number);
             let stop = routes.token().clone();
             routes.spawn(dialler.run(stop, drain).instrument(span));
         }
