@@ -98,9 +98,9 @@ pub(crate) fn show_links(state: &State, termini: &Arc<Termini>) {
     let listed = Arc::clone(termini);
     state.add_sessions(move || listed.links().into_iter().map(session).collect());
     let ending = Arc::clone(termini);
-    state.add_end_sessions(move |container_id, purge| match purge {
-        true => ending.end(container_id),
-        false => 0,
+    state.add_end_sessions(move |number, purge| {
+        let link = number.checked_sub(FIRST_LINK).filter(|_| purge);
+        link.map_or(0, |link| ending.end_one(link))
     });
 }
 
@@ -361,6 +361,7 @@ fn listener(config: &Config, name: &str, listen: &AmqpListen) -> ListenerConfig 
         container_id: listen.container_id.clone(),
         max_sessions: listen.max_sessions,
         max_connections_per_ip: config.limits.max_connections_per_ip,
+        new_connections_per_second: config.limits.new_connections_per_second,
         max_connections_per_principal: listen.max_connections_per_principal,
         handshake_timeout: listen.handshake_timeout,
         idle_timeout: listen.idle_timeout,

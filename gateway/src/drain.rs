@@ -27,10 +27,10 @@ use crate::state::{State, Totals};
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// How long adapters may take for their last messages: they have the second half of what `drain_delay` leaves, and a second of that is
-/// for the last words.
+/// for the last words, or half of it where it is short.
 pub(crate) fn drain_of_adapters(gateway: &Gateway) -> Duration {
     let left = gateway.drain_timeout.saturating_sub(gateway.drain_delay);
-    (left / 2).saturating_sub(FAREWELL)
+    left / 2 - FAREWELL.min(left / 4)
 }
 
 /// Everything that ends.
@@ -59,6 +59,10 @@ pub struct DrainReport {
     pub delivered: u64,
     /// Of those and of the ones with a definite other end: answered to their source, over the whole life.
     pub settled: u64,
+    /// Messages that wait in the store for the next start.
+    pub spooled: u64,
+    /// Of the unsettled ones, those of at-least-once routes: their sources were not answered, and have them still.
+    pub requeued: u64,
     /// Messages lost with a cause, over the whole life.
     pub dropped: u64,
     /// Messages without an end when the time was over; they were cut.
@@ -86,13 +90,15 @@ impl fmt::Display for DrainReport {
         let Self {
             delivered,
             settled,
+            spooled,
+            requeued,
             dropped,
             unsettled,
             ..
         } = self;
         write!(
             f,
-            "delivered {delivered}, settled {settled}, dropped {dropped}, unsettled {unsettled}"
+            "delivered {delivered}, settled {settled}, spooled {spooled}, requeued {requeued}, dropped {dropped}, unsettled {unsettled}"
         )
     }
 }
@@ -164,7 +170,9 @@ impl Ending {
         };
         // An adapter may hand in what it had read until its last moment.
         until(soft, aborted(), finished(routes, Direction::Ingress)).await;
-        let unsettled = state.totals().unsettled;
+        let Totals {
+            unsettled, owed, ..
+        } = state.totals();
         cut.cancel();
         for route in routes {
             route.parts().crew.finished().await;
@@ -182,6 +190,8 @@ impl Ending {
         DrainReport {
             delivered: totals.delivered,
             settled: settled(&totals),
+            spooled: totals.spooled,
+            requeued: owed,
             dropped: totals.dropped,
             unsettled,
             weida_delivered: drained.delivered,

@@ -5,6 +5,7 @@ pub mod codes;
 mod flood;
 mod json;
 mod level;
+mod panics;
 mod sink;
 
 use std::io::IsTerminal as _;
@@ -99,6 +100,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
             level::begin(shown, move |filter| handle.reload(filter).is_ok());
         }
     }
+    panics::log_them();
     Ok(())
 }
 

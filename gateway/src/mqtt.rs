@@ -25,6 +25,7 @@ use weida_mqtt::{BoundAddr, MqttAdapter, Renewer, SessionView, Stored};
 
 use crate::config::valid::{self, ForeignEnd, MqttEnd, RouteConfig};
 use crate::config::{Config, certificate_end};
+use crate::drain::drain_of_adapters;
 use crate::fabric::GatewayFabric;
 use crate::logging::line;
 use crate::sockets::Sockets;
@@ -87,7 +88,7 @@ pub(crate) async fn serve(
     state.set_keeping(move || keeping.is_keeping());
     let listed = control.clone();
     state.add_sessions(move || listed.list().into_iter().map(session).collect());
-    state.add_end_sessions(move |client_id, purge| control.end(client_id, purge));
+    state.add_end_sessions(move |number, purge| control.end_one(number, purge));
     let counters = renewer.clone();
     state.add_adapter(move || samples(&counters.metrics()));
     let (stop, failed) = (adapters.token().clone(), failed.clone());
@@ -265,7 +266,7 @@ pub(crate) fn translate(config: &Config, own: GatewayId) -> Result<mqtt::Config,
             max_finishing_bytes: clients.max_finishing_bytes,
         },
         gateway_id: own.0,
-        drain_timeout: config.gateway.drain_timeout,
+        drain_timeout: drain_of_adapters(&config.gateway),
     })
 }
 

@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::Termini;
 use weida_bridge::{Fabric, RouteId, Scope};
@@ -55,6 +56,8 @@ struct Shared {
     leaving: Mutex<Vec<(Key, Life)>>,
     /// What AMQP clients left in the store.
     termini: Option<Arc<Termini>>,
+    /// Somebody wants a place opened anew.
+    asked: Notify,
 }
 
 #[derive(Clone)]
@@ -73,6 +76,8 @@ struct One {
     life: Life,
     /// It could not be opened: whoever reads the configuration next tries it again.
     unserved: Arc<AtomicBool>,
+    /// An operator wants another connection, and it takes another adapter to have one.
+    redial: Arc<AtomicBool>,
 }
 
 impl One {
@@ -165,6 +170,7 @@ impl Opened {
             places: ArcSwap::default(),
             logins: Mutex::default(),
             leaving: Mutex::default(),
+            asked: Notify::new(),
             termini,
         }));
         let seam = fabric.seam();
@@ -182,9 +188,18 @@ impl Opened {
         let reached = this.clone();
         state.add_reconnect(move |broker| {
             let places = reached.0.places.load();
-            let mut found = places.iter().filter(|it| *it.key.1 == *broker);
-            let reconnect = found.find_map(|it| it.reconnect.as_ref());
-            reconnect.inspect(|it| it()).is_some()
+            let mut brokers = places.iter().filter(|it| it.dialled.is_some());
+            let Some(found) = brokers.find(|it| *it.key.1 == *broker) else {
+                return false;
+            };
+            match &found.reconnect {
+                Some(reconnect) => reconnect(),
+                None => {
+                    found.redial.store(true, Ordering::Relaxed);
+                    reached.0.asked.notify_one();
+                }
+            }
+            true
         });
         let counted = this.clone();
         state.add_adapter(move || {
@@ -203,7 +218,15 @@ impl Opened {
         self.0.logins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Places that could not be opened, and can be now. The others keep nobody from reloading.
+    /// Waits until an operator has added a place to [`mended`](Self::mended).
+    ///
+    /// # Cancel safety
+    /// Nothing is lost when dropped.
+    pub(crate) async fn asked(&self) {
+        self.0.asked.notified().await;
+    }
+
+    /// Places that are to be dialled anew, and those that could not be opened and can be now. The others keep nobody from reloading.
     pub(crate) fn mended(&self) -> HashSet<Key> {
         let places = self.0.places.load();
         let unserved = places.iter().filter(|it| !it.is_served());
@@ -214,7 +237,8 @@ impl Opened {
                 false
             }
         });
-        mended.map(|it| it.key.clone()).collect()
+        let asked = places.iter().filter(|it| it.redial.load(Ordering::Relaxed));
+        mended.chain(asked).map(|it| it.key.clone()).collect()
     }
 
     /// Looks which places another configuration changes; those that are `mended` are opened anew in any case. It waits for the disk.
@@ -302,6 +326,7 @@ impl Opened {
                 connected: 0,
                 life: Life::default(),
                 unserved: Arc::default(),
+                redial: Arc::default(),
             };
             // One that an earlier reload removed may still be at its last messages.
             let leaves = || {

@@ -1,7 +1,10 @@
 //! What the process shows of itself: read by the admin pages, the metrics and the drain.
 
+mod alarms;
+mod configured;
 mod events;
 mod history;
+mod machine;
 mod orders;
 mod pulse;
 mod refusals;
@@ -21,7 +24,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida::{Binding, Runtime};
 use weida_bridge::pressure::Level;
-use weida_bridge::{LedgerSnapshot, Pressure, TurnedAway};
+use weida_bridge::{DeliveryClass, LedgerSnapshot, Pressure, TurnedAway};
 use weida_core::Fingerprint;
 
 use crate::audit::Audit;
@@ -30,10 +33,12 @@ use crate::grants::Refusals;
 use crate::route::RouteHandle;
 use crate::traces::Tracer;
 
+pub use self::alarms::{Alarm, RaisedAlarm};
 pub use self::events::{Event, Events};
 pub use self::history::{Lost, Past, Track};
+pub(crate) use self::machine::resident_bytes;
 pub use self::orders::{Order, OrderError, Orders, Reloaded};
-pub use self::pulse::{Alarm, Pulse, Rate};
+pub use self::pulse::{LastError, Pulse, Rate};
 pub use self::refusals::{RefusalLine, RefusalLog};
 pub use self::reloads::Reloads;
 pub use self::requests::{Handler, Requests};
@@ -94,8 +99,8 @@ pub struct BrokerView {
 
 type Brokers = Box<dyn Fn() -> Vec<BrokerView> + Send + Sync>;
 
-/// Ends the sessions of a ClientID, for good or until their clients return; says how many.
-type EndSessions = Box<dyn Fn(&str, bool) -> usize + Send + Sync>;
+/// Ends the session of that number, for good or until its client returns; says how many.
+type EndSessions = Box<dyn Fn(u64, bool) -> usize + Send + Sync>;
 
 /// Whether what sessions are promised is written.
 type Keeping = Box<dyn Fn() -> bool + Send + Sync>;
@@ -120,6 +125,7 @@ pub struct State {
     pressure: OnceLock<Pressure>,
     certificates: ArcSwap<Vec<(Arc<str>, SystemTime)>>,
     requests: Requests,
+    configured: configured::Configured,
     reloads: Reloads,
     orders: Orders,
     events: Events,
@@ -162,6 +168,7 @@ impl State {
             pressure: OnceLock::new(),
             certificates: ArcSwap::default(),
             requests: Requests::default(),
+            configured: configured::Configured::default(),
             reloads: Reloads::default(),
             orders: Orders::default(),
             events: Events::default(),
@@ -288,6 +295,7 @@ impl State {
     pub(crate) fn note_life(&self, event: &str) {
         let more = json!({
             "version": env!("CARGO_PKG_VERSION"),
+            "fingerprint": self.fingerprint.to_string(),
             "config_hash": self.reloads.loaded().settings.hash(),
         });
         self.audit().note(event, "gateway", more);
@@ -372,7 +380,7 @@ impl State {
     }
 
     /// Who ends the sessions of one protocol.
-    pub fn add_end_sessions(&self, end: impl Fn(&str, bool) -> usize + Send + Sync + 'static) {
+    pub fn add_end_sessions(&self, end: impl Fn(u64, bool) -> usize + Send + Sync + 'static) {
         let mut all = self
             .end_sessions
             .lock()
@@ -423,14 +431,14 @@ impl State {
         let _: Result<(), Keeping> = self.keeping.set(Box::new(keeping));
     }
 
-    /// Ends the connections of a ClientID, and its sessions with `purge`; says how many there were.
+    /// Ends the connection of a session, and the session with `purge`; says how many there were.
     #[must_use]
-    pub fn end_sessions(&self, client_id: &str, purge: bool) -> usize {
+    pub fn end_sessions(&self, number: u64, purge: bool) -> usize {
         let all = self
             .end_sessions
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        all.iter().map(|end| end(client_id, purge)).sum()
+        all.iter().map(|end| end(number, purge)).sum()
     }
 
     /// The brokers that we dial, by protocol and in file order.
@@ -474,6 +482,12 @@ impl State {
         self.ready.store(true, Ordering::Release);
     }
 
+    /// Whether the start is over, ready or not.
+    #[must_use]
+    pub fn is_started(&self) -> bool {
+        self.ready.load(Ordering::Acquire)
+    }
+
     /// The drain has begun.
     pub fn set_draining(&self) {
         self.draining.store(true, Ordering::Release);
@@ -489,7 +503,7 @@ impl State {
     /// What `/readyz` checks: name, and `None` where it holds, else the reason.
     #[must_use]
     pub fn checks(&self) -> [(&'static str, Option<&'static str>); 6] {
-        let started = self.ready.load(Ordering::Acquire);
+        let started = self.is_started();
         [
             (
                 "listeners",
@@ -498,13 +512,7 @@ impl State {
                     .is_none()
                     .then_some("not all listeners are bound"),
             ),
-            (
-                "brokers",
-                self.brokers()
-                    .iter()
-                    .any(|broker| broker.missing)
-                    .then_some("a required broker was not connected yet"),
-            ),
+            ("brokers", self.brokers_lack()),
             (
                 "store",
                 (!self.keeps_sessions())
@@ -533,7 +541,10 @@ impl State {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for route in self.routes.load().iter() {
-            totals.add(&route.parts().ledger.snapshot());
+            totals.add(
+                &route.parts().ledger.snapshot(),
+                route.config().route.delivery,
+            );
         }
         totals
     }
@@ -562,15 +573,24 @@ pub struct Totals {
     pub dropped: u64,
     /// Neither one nor the other yet.
     pub unsettled: u64,
+    /// Those of them that at-least-once sources still have.
+    pub owed: u64,
+    /// Wait on the disk alone.
+    pub spooled: u64,
 }
 
 impl Totals {
-    fn add(&mut self, row: &LedgerSnapshot) {
+    fn add(&mut self, row: &LedgerSnapshot, delivery: DeliveryClass) {
         self.received += row.received;
         self.delivered += row.delivered;
         self.set_aside += row.filtered + row.expired + row.dead_lettered.total();
         self.dropped += row.dropped.total();
         // What waits on the disk has been answered for, and is there after the next start.
-        self.unsettled += (row.in_flight + row.queued).saturating_sub(row.shelved);
+        let unsettled = (row.in_flight + row.queued).saturating_sub(row.shelved);
+        self.unsettled += unsettled;
+        self.spooled += row.shelved;
+        if delivery == DeliveryClass::AtLeastOnce {
+            self.owed += unsettled;
+        }
     }
 }

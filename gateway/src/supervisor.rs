@@ -148,6 +148,8 @@ pub async fn start_given(
                 code = "LIF004",
                 delivered = drain.delivered,
                 settled = drain.settled,
+                spooled = drain.spooled,
+                requeued = drain.requeued,
                 dropped = drain.dropped,
                 unsettled = drain.unsettled,
                 took = ?drain.took,
@@ -231,6 +233,8 @@ async fn run(
         .map_err(|error| storage(&error))?;
     let mut kept = left.mqtt;
     let of_brokers = kept.as_mut().map(Stored::take_brokers);
+    let former = identity::load(&config.identity).ok();
+    let former = former.and_then(|it| it.fingerprint().ok());
     let identity = identity::load_or_create(&config.identity).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
     let own = gateway_id(fingerprint);
@@ -262,6 +266,13 @@ async fn run(
     );
     let audit = Audit::open(&config.audit).map_err(|error| storage(&error))?;
     state.set_audit(audit);
+    if let Some(former) = former.filter(|it| *it != fingerprint) {
+        let keys = serde_json::json!({ "from": former.to_string(), "to": fingerprint.to_string() });
+        state.audit().note("identity", "gateway", keys);
+    }
+    state.configure(&config);
+    let damaged = Arc::clone(&meter);
+    state.pulse().watch_store(move || damaged.damages());
     let hears = Arc::downgrade(&state);
     fabric.refusals().open(move |refused| {
         if let Some(state) = hears.upgrade() {
@@ -456,7 +467,7 @@ async fn run(
         return Err(Failure {
             exit: Exit::Fatal,
             reason:
-                "a listener ended by itself, or a task panicked: the log before this says which"
+                "a listener ended, a task panicked or a broker was not reached: the log says which"
                     .into(),
         });
     }
@@ -515,7 +526,8 @@ mod tests {
         rounds::lost(&scope.join_next().await.unwrap(), &failed);
         assert!(!failed.is_cancelled());
         scope.spawn(async { panic!("as a test wants it") });
-        rounds::lost(&scope.join_next().await.unwrap(), &failed);
+        let within = rounds::lost(&scope.join_next().await.unwrap(), &failed);
+        assert_eq!(within, Some(rounds::AFTER_PANIC));
         assert!(failed.is_cancelled());
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Listeners and brokers are sockets alike; what differs is who has to prove something to whom.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
@@ -85,6 +86,14 @@ pub(crate) fn secrets(config: &Config) -> impl Iterator<Item = &[u8]> {
         _ => None,
     });
     listeners.chain(brokers)
+}
+
+/// Who may connect to each listener, as its `allowed_keys_file` said when the configuration was read.
+pub(crate) fn admitted(config: &Config) -> impl Iterator<Item = &BTreeSet<valid::CurveKey>> {
+    config.zmq_listeners().filter_map(|(_, it)| match &it.auth {
+        ZmqAuth::Curve { allowed, .. } => allowed.as_ref(),
+        ZmqAuth::Anonymous | ZmqAuth::Plain => None,
+    })
 }
 
 /// What a broker's login is, without saying it.
@@ -177,7 +186,9 @@ fn translate(config: &Config, logins: &AllLogins) -> Adapter {
                 allowed: allowed.clone(),
             },
         };
-        sockets.push(socket(name, &listen.socket, Side::Listener(auth)));
+        let mut bound = socket(name, &listen.socket, Side::Listener(auth));
+        bound.options.max_accepts_per_second = config.limits.new_connections_per_second;
+        sockets.push(bound);
     }
     for broker in &config.brokers {
         if let Some(dialled) = broker.zmq() {

@@ -95,7 +95,7 @@ async fn gateway_7_1_it_starts_is_ready_and_drains() {
         assert!(drain.is_complete());
         assert_eq!(
             drain.to_string(),
-            "delivered 0, settled 0, dropped 0, unsettled 0"
+            "delivered 0, settled 0, spooled 0, requeued 0, dropped 0, unsettled 0"
         );
         assert!(started.state.is_draining());
         keys.push(started.fingerprint);

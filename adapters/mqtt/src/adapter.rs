@@ -180,7 +180,12 @@ impl SessionControl {
     ///
     /// A ClientID is a claim: clients of several principals or listener groups may have the same one.
     pub fn end(&self, client_id: &str, purge: bool) -> usize {
-        self.0.kill(client_id, purge)
+        self.0.kill(|id, _| id == client_id, purge)
+    }
+
+    /// The same for the one session that [`list`](Self::list) shows with this number.
+    pub fn end_one(&self, number: u64, purge: bool) -> usize {
+        self.0.kill(|_, it| it == number, purge)
     }
 
     /// Every session, in no order.
@@ -297,11 +302,14 @@ impl Bound {
         let mut drained = Drained::default();
         let mut verdict = Ok(());
         let mut told = false;
+        // One for connections and for what they leave behind: whoever stops us counts from that moment.
+        let mut deadline = Instant::now();
         while !(told && serving.is_empty()) {
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !told => {
                     told = true;
+                    deadline = Instant::now() + drain;
                     info!(sessions = sessions.len(), "stopping");
                     sessions.end_connections(Ending::Shutdown);
                 }
@@ -353,7 +361,6 @@ impl Bound {
             }
         }
         sessions.end_all();
-        let deadline = Instant::now() + drain;
         finisher.tasks.close();
         if timeout_at(deadline, finisher.tasks.wait()).await.is_err() {
             drained.cut_publishes = finisher.tasks.len();

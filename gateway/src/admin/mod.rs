@@ -207,6 +207,7 @@ fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
         .route("/api/v1/deadletters", get(letters::list))
         .route("/api/v1/deadletters/{id}", get(letters::one))
         .route("/api/v1/sessions", get(sessions::list))
+        .route("/api/v1/sessions/{id}", get(sessions::one))
         .route("/api/v1/refusals", get(watching::refusals))
         .route("/api/v1/events", get(watching::events));
     let operate = Router::new()
@@ -220,7 +221,7 @@ fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
             "/api/v1/deadletters/{id}",
             post(letters::act).delete(letters::discard),
         )
-        .route("/api/v1/sessions/{client_id}", delete(sessions::end));
+        .route("/api/v1/sessions/{id}", delete(sessions::end));
     let admin = Router::new()
         .route("/api/v1/reload", post(process::reload))
         .route("/api/v1/drain", post(process::drain))

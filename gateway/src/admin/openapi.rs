@@ -45,6 +45,7 @@ use super::pages::{
         letters::discard_all,
         peers::list,
         sessions::list,
+        sessions::one,
         sessions::end,
         topology::topology,
         history::history,

@@ -14,7 +14,7 @@ use crate::config::{Config, Input, load};
 use crate::grants::Refusals;
 use crate::policy::stats::RetryCause;
 use crate::route::RouteHandle;
-use crate::state::Bound;
+use crate::state::{Bound, SessionInfo};
 
 const FILE: &str = r##"
 [gateway]
@@ -609,36 +609,53 @@ async fn obs_1_drops_per_topic_stand_on_the_status_page() {
     assert_eq!(shown, [("plant.b", 2), ("plant.a", 1)]);
 }
 
+fn session() -> SessionInfo {
+    SessionInfo {
+        number: 7,
+        protocol: "mqtt".into(),
+        listener: Some("mqtt".into()),
+        unproved_id: "a/b".into(),
+        principal: "anonymous".into(),
+        address: None,
+        connected: true,
+        filters: 1,
+        queued: 0,
+        queued_bytes: 0,
+    }
+}
+
 /// Sessions are ended by whoever has the token, and by nobody where there is none.
 #[test]
 fn gateway_4_an_operator_ends_sessions() {
     let state = state();
     let (tells, told) = std::sync::mpsc::channel();
-    state.add_end_sessions(move |client_id, purge| {
-        tells.send((client_id.to_owned(), purge)).unwrap();
-        usize::from(client_id == "a/b")
+    state.add_end_sessions(move |number, purge| {
+        tells.send((number, purge)).unwrap();
+        1
     });
+    state.add_sessions(|| vec![session()]);
     let bearer = "authorization: Bearer sesame\r\n";
     let open = Admin::start(&admin(None, false), Arc::clone(&state)).unwrap();
-    let page = "/api/v1/sessions/a%2Fb";
+    let page = "/api/v1/sessions/7";
     assert_eq!(ask(open.address(), "DELETE", page, bearer).0, 403);
     let server = Admin::start(&admin(Some("sesame"), false), state).unwrap();
     assert_eq!(ask(server.address(), "DELETE", page, "").0, 401);
     assert!(told.try_recv().is_err(), "nobody was asked");
     let (code, body) = ask(server.address(), "DELETE", page, bearer);
     assert_eq!((code, body.as_str()), (200, r#"{"ended":1}"#));
-    assert_eq!(told.recv().unwrap(), ("a/b".to_owned(), false));
+    assert_eq!(told.recv().unwrap(), (7, false));
     let (code, _) = ask(
         server.address(),
         "DELETE",
-        "/api/v1/sessions/x?purge",
+        "/api/v1/sessions/7?purge",
         bearer,
     );
-    assert_eq!(code, 404);
-    assert_eq!(told.recv().unwrap(), ("x".to_owned(), true));
+    assert_eq!(code, 200);
+    assert_eq!(told.recv().unwrap(), (7, true));
 }
 
 mod certified;
+mod described;
 mod letters;
 mod operators;
 

@@ -1,4 +1,4 @@
-//! `identity init`, `identity show` and `identity rotate`. `[gateway.md 3]`
+//! `identity init`, `identity show`, `identity export` and `identity rotate`. `[gateway.md 3]`
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -26,6 +26,17 @@ enum Command {
     Rotate(Rotate),
     /// Print the fingerprint, the line for a peer's trust list, and the addresses that peers dial.
     Show(Show),
+    /// Print the certificate as PEM. The private key is never printed.
+    Export(Export),
+}
+
+#[derive(Debug, Args)]
+struct Export {
+    #[command(flatten)]
+    place: Place,
+    /// The public half, which is the only one to be had.
+    #[arg(long, required = true)]
+    public: bool,
 }
 
 #[derive(Debug, Args)]
@@ -58,6 +69,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         Command::Init(place) => init(common, place),
         Command::Rotate(rotate) => self::rotate(common, rotate),
         Command::Show(show) => self::show(common, show),
+        Command::Export(it) => export(common, &it.place),
     }
 }
 
@@ -114,6 +126,18 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
             ));
             terminal::out(next.fingerprint)
         }
+        Err(error) => terminal::fail(&error),
+    }
+}
+
+fn export(common: &Common, place: &Place) -> u8 {
+    let (files, _) = match files(common, place) {
+        Ok(files) => files,
+        Err(code) => return code,
+    };
+    match identity::load(&files).map(|it| it.certificate_pem()) {
+        Ok(Ok(pem)) => terminal::out(pem.trim_end()),
+        Ok(Err(error)) => terminal::fail(&error),
         Err(error) => terminal::fail(&error),
     }
 }

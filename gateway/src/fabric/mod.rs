@@ -22,6 +22,7 @@ mod extension;
 mod inbound;
 mod outbound;
 mod pump;
+mod refusing;
 mod relay;
 mod seam;
 mod table;
@@ -35,6 +36,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tower::util::MapResponse;
 use weida::{Admission, ClientTls, Publisher, Runtime};
 use weida_bridge::fabric::{RouteFuture, deliveries};
 use weida_bridge::metrics::RefusedCause;
@@ -732,6 +734,7 @@ fn delivering(handle: &RouteHandle) -> (Entry, RouteService) {
         reply_within,
     });
     entry.stand_on(&foot);
+    let foot = MapResponse::new(foot, refusing::watch(handle));
     let stack = policy::waiting(handle.parts(), handle.terms(), foot);
     (entry, stack)
 }

@@ -31,7 +31,7 @@ pub const CODES: &[Code] = &[
     ),
     code(
         "ADM002",
-        "An operator ended the sessions of a ClientID.",
+        "An operator ended a session.",
         "`by` says who. With `purge` what waited for the client is gone too.",
     ),
     code(
@@ -49,6 +49,12 @@ pub const CODES: &[Code] = &[
         "An operator sent dead letters or delivered messages again, or discarded them.",
         "`by` says who, `messages` how many.",
     ),
+    code(
+        "ALM001",
+        "An alarm is raised.",
+        "`alarm` and `subject` say which: [operating](operating.md#alarms).",
+    ),
+    code("ALM002", "An alarm is over.", NOTHING),
     code(
         "AMQ001",
         "The connections to an AMQP broker ended by themselves.",
@@ -138,6 +144,11 @@ pub const CODES: &[Code] = &[
         NOTHING,
     ),
     code(
+        "LIF010",
+        "Something panicked.",
+        "A fault of the gateway; please report the line. It costs one connection or message, unless the next lines say that the process ends.",
+    ),
+    code(
         "LIF011",
         "A task of the process panicked.",
         "A fault of the gateway: it ends, to be started again. Please report the lines around it.",
@@ -146,6 +157,11 @@ pub const CODES: &[Code] = &[
         "LIF012",
         "A broker, socket or listener that a reload changed cannot be opened any more, and is not served.",
         "`err` says why: for instance, somebody has just taken the file of its Unix socket. Mend that: it is tried again every minute, and with each reload.",
+    ),
+    code(
+        "LIF013",
+        "A broker was not reached within 10 s of the start, and the gateway ends.",
+        "So `gateway.strict_start` wants it. `err` says why.",
     ),
     code(
         "LIF020",
@@ -226,8 +242,8 @@ pub const CODES: &[Code] = &[
     ),
     code(
         "RTE001",
-        "A weida destination refuses messages.",
-        "`reason` says why: nobody serves the path, or its grants name another key. The state of the route says so until one is taken.",
+        "A destination refuses messages.",
+        "`reason` says why: nobody serves the path, exchange or stream, or the gateway may not write there. The state of the route says so until one is taken.",
     ),
     code(
         "RTE002",
@@ -288,6 +304,11 @@ pub const CODES: &[Code] = &[
         "RTE013",
         "What removed routes had delivered stays in the store.",
         "It takes room until a later start can remove it.",
+    ),
+    code(
+        "RTE014",
+        "A route is in another state.",
+        "`reason` says why it does nothing. Changes between `idle` and `flowing` are not logged.",
     ),
     code(
         "STO001",

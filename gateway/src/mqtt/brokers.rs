@@ -23,6 +23,7 @@ use super::{at, sample};
 use crate::config::Config;
 use crate::config::settings::Change;
 use crate::config::valid::{Broker, BrokerEnd, ForeignEnd, RouteConfig};
+use crate::drain::drain_of_adapters;
 use crate::fabric::{Draft, GatewayFabric, Retired};
 use crate::logging::line;
 use crate::state::{AdapterSample, BrokerView, State, Value};
@@ -363,7 +364,7 @@ pub(crate) fn translate(config: &Config, own: GatewayId) -> Result<ConnectorConf
         sources,
         sinks,
         gateway_id: own.0,
-        drain_timeout: config.gateway.drain_timeout,
+        drain_timeout: drain_of_adapters(&config.gateway),
     })
 }
 

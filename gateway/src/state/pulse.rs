@@ -2,24 +2,20 @@
 //! second.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
+use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::RouteId;
-use weida_bridge::metrics::{RefusedCause, RouteState};
-use weida_bridge::pressure::Level;
+use weida_bridge::metrics::RouteState;
+use weida_bridge::{LedgerSnapshot, RouteId};
 
 use super::State;
+use super::alarms::{Alarm, Alarms, PATIENCE, RaisedAlarm, time};
 use super::history::{History, Past, Track};
-
-/// A state that lasts so long is worth an alarm.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// A certificate that ends so soon is.
-const SOON: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// What moved in a second: messages, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -36,16 +32,29 @@ pub struct Rate {
     pub delivered_bytes: f64,
 }
 
-/// Something that an operator should look at.
+/// What went wrong last; it may be over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Alarm {
-    /// `broker_down`, `route_stuck`, `certificate_ends`, `reload_rejected`, `files_rejected`, `sessions_not_kept`, `store_full`,
-    /// `memory_high`, `clients_banned`.
-    pub code: String,
-    /// Which broker, route or listener.
-    pub subject: String,
-    /// What is wrong.
+pub struct LastError {
+    /// When it was last seen, to the second.
+    pub at: String,
+    /// What it was.
     pub message: String,
+}
+
+impl LastError {
+    fn now(message: impl Into<String>) -> Self {
+        Self {
+            at: time(SystemTime::now()),
+            message: message.into(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Dialled {
+    connects: u64,
+    was_running: bool,
+    last_error: Option<LastError>,
 }
 
 #[derive(Debug)]
@@ -54,13 +63,16 @@ struct Beat {
     since: Instant,
     rate: Rate,
     history: History,
+    row: LedgerSnapshot,
+    last_error: Option<LastError>,
 }
 
 /// What the last look found.
 #[derive(Debug, Default)]
 pub struct Pulse {
     routes: Mutex<HashMap<RouteId, Beat>>,
-    alarms: Mutex<Vec<Alarm>>,
+    brokers: Mutex<HashMap<Arc<str>, Dialled>>,
+    alarms: Mutex<Alarms>,
 }
 
 impl Pulse {
@@ -91,10 +103,30 @@ impl Pulse {
     /// What is wrong now.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
-        self.alarms
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.alarms).active.clone()
+    }
+
+    /// The last alarms, newest first, over or not.
+    #[must_use]
+    pub fn recent_alarms(&self) -> Vec<RaisedAlarm> {
+        lock(&self.alarms).recent.iter().cloned().collect()
+    }
+
+    /// Who says how often the store met damage.
+    pub(crate) fn watch_store(&self, damages: impl Fn() -> u64 + Send + 'static) {
+        lock(&self.alarms).damages = Some(Box::new(damages));
+    }
+
+    /// What last held a route up, or cost it a message.
+    #[must_use]
+    pub fn route_error(&self, route: &RouteId) -> Option<LastError> {
+        self.routes().get(route)?.last_error.clone()
+    }
+
+    /// Why a broker was last away.
+    #[must_use]
+    pub fn broker_error(&self, broker: &str) -> Option<LastError> {
+        lock(&self.brokers).get(broker)?.last_error.clone()
     }
 
     /// Looks at everything once, and tells whoever watches what is another way.
@@ -112,8 +144,21 @@ impl Pulse {
                 since: now,
                 rate: Rate::default(),
                 history: History::new(row, now),
+                row,
+                last_error: None,
             });
+            let stands = reason.filter(|_| is_stuck(is)).map(str::to_owned);
+            if let Some(error) = stands.or_else(|| loss(&beat.row, &row)) {
+                beat.last_error = Some(LastError::now(error));
+            }
+            beat.row = row;
             if beat.state != is {
+                // A message now and then is no news.
+                let is_well = |it| matches!(it, RouteState::Idle | RouteState::Flowing);
+                if !(is_well(is) && is_well(beat.state)) {
+                    info!(code = "RTE014", route = %route.id(), state = is.as_str(), reason, "a route is in another state");
+                }
+
                 (beat.state, beat.since) = (is, now);
                 let name = route.id().as_str();
                 let said = json!({ "route": name, "state": is.as_str(), "reason": reason });
@@ -144,95 +189,28 @@ impl Pulse {
             });
             state.events().push("rates", each.collect::<Vec<_>>());
         }
-        self.tell_alarms(state, stuck, now);
+        self.look_at_brokers(state);
+        lock(&self.alarms).look(state, &stuck, now);
     }
 
-    fn tell_alarms(&self, state: &State, stuck: Vec<(RouteId, RouteState)>, now: Instant) {
-        let alarm = |code: &str, subject: &str, message: String| Alarm {
-            code: code.to_owned(),
-            subject: subject.to_owned(),
-            message,
-        };
-        let mut found: Vec<_> = stuck
-            .iter()
-            .map(|(id, is)| {
-                let message = format!("{} for more than a minute", is.as_str());
-                alarm("route_stuck", id.as_str(), message)
-            })
-            .collect();
-        for broker in state.brokers() {
-            if broker.state != "running" && now >= broker.since + PATIENCE {
-                let reason = broker.reason.unwrap_or("not connected");
-                found.push(alarm("broker_down", &broker.name, reason.to_owned()));
+    fn look_at_brokers(&self, state: &State) {
+        let all = state.brokers();
+        let mut known = lock(&self.brokers);
+        known.retain(|name, _| all.iter().any(|it| it.name == *name));
+        for broker in all {
+            let seen = known.entry(broker.name).or_default();
+            // It came and went between two looks.
+            let was_away = seen.was_running && broker.connects > seen.connects;
+            let short = was_away.then_some("the connection ended, and was made again at once");
+            if let Some(error) = broker.reason.or(short) {
+                seen.last_error = Some(LastError::now(error));
             }
+            (seen.connects, seen.was_running) = (broker.connects, broker.state == "running");
         }
-        let clock = std::time::SystemTime::now();
-        for (listener, end) in state.certificates().iter() {
-            let left = end.duration_since(clock).unwrap_or_default();
-            if left < SOON {
-                let days = left.as_secs() / 86_400;
-                let message = format!("its certificate ends in {days} days");
-                found.push(alarm("certificate_ends", listener, message));
-            }
-        }
-        if !state.reloads().last_succeeded() {
-            let message = "the newest configuration was rejected; the one before is in force";
-            found.push(alarm(
-                "reload_rejected",
-                "configuration",
-                message.to_owned(),
-            ));
-        }
-        if !state.reloads().files_are_good() {
-            let message = "a certificate or password file is no good; the one before is in force";
-            found.push(alarm("files_rejected", "configuration", message.to_owned()));
-        }
-        if !state.keeps_sessions() {
-            let message = "the store does not write: what sessions are promised is not kept";
-            found.push(alarm("sessions_not_kept", "store", message.to_owned()));
-        }
-        for route in state.routes().iter() {
-            let kept = &route.parts().kept;
-            if kept.spool.as_ref().is_some_and(|it| it.is_refused()) {
-                let message = "the store takes no more of it: what waits does so at its source";
-                found.push(alarm("store_full", route.id().as_str(), message.to_owned()));
-            }
-        }
-        if state.pressure() != Level::None {
-            let message =
-                "the process is short of memory: new sessions are refused, routes hold less";
-            found.push(alarm("memory_high", "process", message.to_owned()));
-        }
-        for listener in state
-            .refusal_log()
-            .lately(RefusedCause::Banned.as_str(), now)
-        {
-            let message = "clients are kept out for a while: logins failed, or a client id changed hands, again and again";
-            found.push(alarm("clients_banned", &listener, message.to_owned()));
-        }
-        let mut known = self.alarms.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |a: &Alarm, b: &Alarm| a.code == b.code && a.subject == b.subject;
-        for alarm in found
-            .iter()
-            .filter(|new| !known.iter().any(|old| same(old, new)))
-        {
-            state
-                .events()
-                .push("alarm", json!({ "alarm": alarm, "active": true }));
-        }
-        for alarm in known
-            .iter()
-            .filter(|old| !found.iter().any(|new| same(old, new)))
-        {
-            state
-                .events()
-                .push("alarm", json!({ "alarm": alarm, "active": false }));
-        }
-        *known = found;
     }
 
     fn routes(&self) -> MutexGuard<'_, HashMap<RouteId, Beat>> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.routes)
     }
 }
 
@@ -241,4 +219,21 @@ const fn is_stuck(state: RouteState) -> bool {
         state,
         RouteState::Blocked | RouteState::Retrying | RouteState::Broken
     )
+}
+
+/// Why a message was given up between two looks, if one was.
+fn loss(before: &LedgerSnapshot, now: &LedgerSnapshot) -> Option<String> {
+    let ends = [
+        ("dead letter", &before.dead_lettered, &now.dead_lettered),
+        ("dropped", &before.dropped, &now.dropped),
+    ];
+    ends.into_iter().find_map(|(end, before, now)| {
+        let mut causes = now.iter().zip(before.iter());
+        let ((cause, _), _) = causes.find(|(now, before)| now.1 > before.1)?;
+        Some(format!("{end}: {}", cause.as_str()))
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

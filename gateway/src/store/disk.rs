@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Swap, Write};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
+use super::Meter;
 use super::engine::Engine;
 use super::writer::{self, Answer, Request, Rules, Work};
 
@@ -26,6 +27,7 @@ const REQUEST_BYTES: usize = 256;
 #[derive(Debug)]
 pub(super) struct DiskStore<E: Engine> {
     engine: Arc<E>,
+    meter: Arc<Meter>,
     room: Arc<Semaphore>,
     /// `None` only while it is dropped.
     inbox: Option<Sender<Request>>,
@@ -36,6 +38,7 @@ impl<E: Engine> DiskStore<E> {
     /// Starts the writer thread.
     pub(super) fn start(engine: E, rules: Rules) -> Result<Self, StoreError> {
         let engine = Arc::new(engine);
+        let meter = Arc::clone(&rules.meter);
         // Before the first write there is something to show already.
         if let (Ok(held), Ok(free)) = (engine.stats(), engine.free_bytes()) {
             rules.meter.holds(held, free);
@@ -48,6 +51,7 @@ impl<E: Engine> DiskStore<E> {
         });
         Ok(Self {
             engine,
+            meter,
             room: Arc::new(Semaphore::new(INBOX_BYTES)),
             inbox: Some(inbox),
             writer: Some(writer.map_err(StoreError::Io)?),
@@ -127,6 +131,7 @@ impl<E: Engine> Store for DiskStore<E> {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
+        self.meter.asked(&batch);
         Box::pin(async move {
             for write in batch.writes() {
                 let (Write::Put(key, _) | Write::Delete(key)) = write;

@@ -5,12 +5,16 @@ use std::time::Duration;
 
 use weida_bridge::StoreError;
 use weida_bridge::metrics::{self as names, Histogram, Metric, Sizes};
-use weida_bridge::store::StoreStats;
+use weida_bridge::store::{Batch, StoreStats, Write};
 
 use crate::state::{AdapterSample, Value};
 
 /// Values of the label `kind`.
 const KINDS: [&str; 3] = ["full", "io", "corrupt"];
+/// Where `corrupt` stands among them.
+const CORRUPT: usize = 2;
+/// The table of rows that could not be read, whoever had written them. [reconciled 5]
+const ASIDE: &[u8] = b"X";
 
 /// Numbers of one store; all of them are 0 where nothing is kept.
 #[derive(Debug, Default)]
@@ -43,6 +47,25 @@ impl Meter {
         if let Some(count) = kind.and_then(|at| self.errors.get(at)) {
             count.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// The file, or a row of it, could not be read.
+    pub(super) fn damaged(&self) {
+        self.errors[CORRUPT].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Only the owner of a row can tell that it is damaged; the store learns it when the row is put aside.
+    pub(super) fn asked(&self, batch: &Batch) {
+        for write in batch.writes() {
+            if matches!(write, Write::Put(key, _) if key.starts_with(ASIDE)) {
+                self.damaged();
+            }
+        }
+    }
+
+    /// How often damage was met since the start.
+    pub(crate) fn damages(&self) -> u64 {
+        self.errors[CORRUPT].load(Ordering::Relaxed)
     }
 
     /// Every series now.

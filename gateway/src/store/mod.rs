@@ -75,6 +75,9 @@ pub fn open_metered(settings: &Settings, meter: Arc<Meter>) -> Result<Arc<dyn St
         Engine::Redb => {
             let media = redb::FileMedia::new(settings.path.clone());
             let engine = redb::Redb::open(media, settings.sync).map_err(failed)?;
+            if engine.is_repaired {
+                rules.meter.damaged();
+            }
             Arc::new(disk::DiskStore::start(engine, rules).map_err(failed)?)
         }
         #[cfg(any(test, feature = "store-fjall"))]

@@ -38,6 +38,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct Redb<M> {
     media: M,
     sync: SyncMode,
+    /// The file that was found is aside, and this one has what could be read of it.
+    pub(super) is_repaired: bool,
     database: RwLock<Option<Database>>,
     /// A write failed, so redb takes no more: the file has to be opened again.
     broken: AtomicBool,
@@ -50,16 +52,20 @@ pub(super) struct Redb<M> {
 impl<M: Media> Redb<M> {
     /// Opens the file, or makes it. Every page is checked; what a damaged file still gives is moved to a new one.
     pub(super) fn open(media: M, sync: SyncMode) -> Result<Self, StoreError> {
-        let store = Self {
+        let mut store = Self {
             media,
             sync,
+            is_repaired: false,
             database: RwLock::default(),
             broken: AtomicBool::new(false),
             failed_at: Mutex::default(),
             sync_failed: Arc::default(),
         };
         let database = match store.open_database(true) {
-            Err(Opening::Damaged(what)) => store.repair(&what)?,
+            Err(Opening::Damaged(what)) => {
+                store.is_repaired = true;
+                store.repair(&what)?
+            }
             Err(Opening::Failed(error)) => return Err(error),
             Ok(database) => database,
         };

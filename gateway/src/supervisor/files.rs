@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use crate::config::valid::{Listen, TrustEntry};
+use crate::config::valid::{Broker, Listen, TrustEntry};
 use crate::config::{Config, read_small};
 
 /// How often they are looked at. `[gateway.md 7.4]`
@@ -37,7 +37,9 @@ impl Prints {
                 TrustEntry::Pin(_) => None,
             });
         let passwords = config.credentials.iter().map(|it| &it.file);
-        let files = tls.chain(anchors).chain(passwords);
+        // Every dial reads these itself; the alarm has to know when they end.
+        let shown = config.brokers.iter().filter_map(Broker::cert_file);
+        let files = tls.chain(anchors).chain(passwords).chain(shown);
         Self(files.map(|it| (it.clone(), print(it))).collect())
     }
 }

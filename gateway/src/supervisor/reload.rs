@@ -67,7 +67,7 @@ pub(super) struct Running {
 pub(super) enum Why {
     /// Somebody asked for it.
     Asked,
-    /// Certificates or password files are others than before; the configuration itself is left alone.
+    /// Certificates or password files may be others than before, or a place is to be opened anew; the configuration itself is left alone.
     Files,
 }
 
@@ -82,6 +82,8 @@ pub(super) enum Prepared {
 /// A configuration that can be put into force.
 #[derive(Debug)]
 pub(super) struct Next {
+    /// It says what is in force, and only opens some place anew.
+    pub(super) is_same: bool,
     config: Arc<Config>,
     changes: Vec<Change>,
     draft: Draft,
@@ -148,9 +150,12 @@ impl Running {
         let (old, new) = (&self.config.loaded.settings, &config.loaded.settings);
         let changes = old.changes(new);
         let prints = Prints::of(&config);
-        let same_secrets = secrets(&self.config).eq(secrets(&config));
+        // These files are read with the configuration, and are in none of its texts.
+        let same_contents = secrets(&self.config).eq(secrets(&config))
+            && zmq::admitted(&self.config).eq(zmq::admitted(&config))
+            && self.config.telemetry.otlp == config.telemetry.otlp;
         let mended = self.opened.mended();
-        let is_same = changes.is_empty() && prints == self.prints && same_secrets;
+        let is_same = changes.is_empty() && prints == self.prints && same_contents;
         if is_same && mended.is_empty() {
             return Prepared::Unchanged;
         }
@@ -218,6 +223,7 @@ impl Running {
         };
         match renewal.transpose() {
             Ok(mqtt) => Prepared::Ready(Box::new(Next {
+                is_same,
                 brokers,
                 config,
                 changes,
@@ -239,6 +245,7 @@ impl Running {
         [sources, dials, adapters]: [&mut Scope; 3],
     ) -> Vec<Change> {
         let Next {
+            is_same: _,
             config,
             changes,
             draft,
@@ -275,6 +282,7 @@ impl Running {
         state.set_routes(self.fabric.routes());
         state.set_certificates(mqtt::certificates(&config));
         state.set_refusals(refusals);
+        state.configure(&config);
         let stays = |old: &Binding| {
             weida
                 .bindings

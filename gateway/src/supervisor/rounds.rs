@@ -18,6 +18,11 @@ use super::{TICK, watch};
 use crate::logging;
 use crate::state::{Order, Reloaded};
 
+/// The drain after a panic: what is left of the process may be in no state to finish anything. [gateway 14]
+pub(super) const AFTER_PANIC: Duration = Duration::from_secs(2);
+/// How long brokers have for their first connection under `strict_start`.
+const STRICT_START: Duration = Duration::from_secs(10);
+
 /// What ends the loop from outside.
 pub(super) struct Ends<'a> {
     /// Somebody in this process asks for a drain.
@@ -73,6 +78,8 @@ pub(super) async fn serve(
         adapters,
     } = scopes;
     let mut ticks = interval(TICK);
+    let begun = tokio::time::Instant::now();
+    let mut within = None;
     let mut looks = interval_at(tokio::time::Instant::now() + LOOK, LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut watch = watch::Watch::default();
@@ -90,10 +97,13 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             () = stop.cancelled() => return Told::default(),
-            () = failed.cancelled() => return Told::default(),
-            Some(ended) = sources.join_next(), if sources.running() > 0 => lost(&ended, failed),
-            Some(ended) = dials.join_next(), if dials.running() > 0 => lost(&ended, failed),
-            Some(ended) = adapters.join_next(), if adapters.running() > 0 => lost(&ended, failed),
+            () = failed.cancelled() => {
+                let within = within.map(|it| running.config.gateway.drain_timeout.min(it));
+                return Told { within, ..Told::default() };
+            }
+            Some(ended) = sources.join_next(), if sources.running() > 0 => within = lost(&ended, failed),
+            Some(ended) = dials.join_next(), if dials.running() > 0 => within = lost(&ended, failed),
+            Some(ended) = adapters.join_next(), if adapters.running() > 0 => within = lost(&ended, failed),
             asked = signals.next() => match asked {
                 Asked::Reload => {
                     again.get_or_insert_default();
@@ -120,7 +130,9 @@ pub(super) async fn serve(
                 };
                 let ended = match prepared {
                     Prepared::Ready(next) => {
-                        Ended::Applied(running.commit(*next, [&mut *sources, &mut *dials, &mut *adapters]).await)
+                        let is_news = why == Why::Asked || !next.is_same;
+                        let changes = running.commit(*next, [&mut *sources, &mut *dials, &mut *adapters]).await;
+                        if is_news { Ended::Applied(changes) } else { Ended::Unchanged }
                     }
                     Prepared::Unchanged => Ended::Unchanged,
                     Prepared::Rejected(findings) => Ended::Rejected(findings),
@@ -130,6 +142,9 @@ pub(super) async fn serve(
                     // Whoever has hung up reads it in the log.
                     let _: Result<(), Reloaded> = asker.send(told.clone());
                 }
+            }
+            () = running.opened.asked(), if reloading.is_none() => {
+                reloading = Some(Reloading::begin(running, Why::Files, Vec::new()));
             }
             _look = looks.tick() => if reloading.is_none() {
                 reloading = Some(Reloading::begin(running, Why::Files, Vec::new()));
@@ -142,6 +157,10 @@ pub(super) async fn serve(
                 running.state.look(now);
                 logging::tick(now);
                 watch.look(&running.state, now);
+                if let Some(broker) = state.unreached().filter(|_| now >= begun + STRICT_START) {
+                    error!(code = "LIF013", broker = &*broker.name, err = broker.reason, "not reached at the start");
+                    failed.cancel();
+                }
             }
         }
     }
@@ -165,12 +184,10 @@ async fn ready(reloading: &mut Option<Reloading>) -> Prepared {
 }
 
 /// A task that panicked leaves something that looks idle and is dead: what is left is drained, and whoever supervises the
-/// process starts it anew.
-pub(super) fn lost(ended: &Result<(), JoinError>, failed: &CancellationToken) {
-    if let Err(error) = ended
-        && error.is_panic()
-    {
-        error!(code = "LIF011", %error, "a task of the process panicked");
-        failed.cancel();
-    }
+/// process starts it anew. Says how long that drain may take.
+pub(super) fn lost(ended: &Result<(), JoinError>, failed: &CancellationToken) -> Option<Duration> {
+    let error = ended.as_ref().err().filter(|it| it.is_panic())?;
+    error!(code = "LIF011", %error, "a task of the process panicked");
+    failed.cancel();
+    Some(AFTER_PANIC)
 }

@@ -103,6 +103,8 @@ pub struct ListenerConfig {
     pub max_connections_per_principal: usize,
     /// Connections that have not logged in yet. Default 64.
     pub max_handshakes: usize,
+    /// Connections accepted in a second; more wait in the backlog. Default 1000.
+    pub new_connections_per_second: u32,
     /// From accept to open, TLS and login included. Default 10 s.
     pub handshake_timeout: Duration,
     /// Silence after which a client is given up. Default 30 s.
@@ -146,6 +148,7 @@ impl ListenerConfig {
             max_connections_per_ip: 256,
             max_connections_per_principal: 64,
             max_handshakes: 64,
+            new_connections_per_second: 1000,
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(30),
             max_message_bytes: 1 << 20,

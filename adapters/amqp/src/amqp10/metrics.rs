@@ -29,6 +29,8 @@ labels! {
         Unsupported = "unsupported",
         /// Bytes that break the protocol.
         Malformed = "malformed",
+        /// Its address broke the protocol again and again.
+        Banned = "banned",
     }
 }
 

@@ -115,6 +115,9 @@ impl<'a, I: Intakes> Opening<'a, I> {
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
                 Ok(Ok(connect)) => connect,
                 Ok(Err(no)) => {
+                    if let (Ok(entered), Some(Cause::Malformed)) = (&entered, no.map(|it| it.cause)) {
+                        entered.violated();
+                    }
                     Box::pin(self.refuse(stream, no, None, place)).await;
                     return None;
                 }
@@ -182,7 +185,7 @@ impl<'a, I: Intakes> Opening<'a, I> {
         let connected = Connected {
             claim,
             counted,
-            _entered: entered,
+            entered,
         };
         if driver.greet(&connack).is_err() {
             // The CONNACK does not fit the client's own maximum: nothing can be said to it.

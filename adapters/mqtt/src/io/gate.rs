@@ -17,6 +17,8 @@ use crate::config::Limits;
 const MAX_ADDRESSES: usize = 65_536;
 /// Most (address, label) pairs remembered.
 const MAX_PAIRS: usize = 16_384;
+/// Connections of one address that break a rule within a minute, after which it is banned for one. [gateway 14]
+const MAX_VIOLATIONS: u32 = 20;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Admission control of one adapter.
@@ -41,6 +43,7 @@ struct Address {
     connections: usize,
     arrivals: Bucket,
     strikes: Strikes,
+    violations: Strikes,
 }
 
 /// Failures within a minute, and the ban they led to.
@@ -129,8 +132,9 @@ impl Gate {
             connections: 0,
             arrivals: Bucket::full(rate, now),
             strikes: Strikes::default(),
+            violations: Strikes::default(),
         });
-        if address.strikes.is_banned(now) {
+        if address.strikes.is_banned(now) || address.violations.is_banned(now) {
             return Err(TurnedAway::Banned);
         }
         if !address.arrivals.take(now) {
@@ -217,6 +221,19 @@ impl Gate {
     }
 }
 
+impl Entered {
+    /// The connection ends because its client broke a rule of the protocol.
+    pub(crate) fn violated(&self) {
+        if let Some(ip) = self.ip
+            && let Some(address) = self.gate.lock().addresses.get_mut(&ip)
+        {
+            address
+                .violations
+                .strike(MAX_VIOLATIONS, MINUTE, Instant::now());
+        }
+    }
+}
+
 impl Drop for Entered {
     fn drop(&mut self) {
         if let Some(ip) = self.ip
@@ -229,7 +246,10 @@ impl Drop for Entered {
 
 impl Address {
     fn is_idle(&self, now: Instant) -> bool {
-        self.connections == 0 && self.strikes.is_idle(now) && self.arrivals.is_full(now)
+        self.connections == 0
+            && self.strikes.is_idle(now)
+            && self.violations.is_idle(now)
+            && self.arrivals.is_full(now)
     }
 }
 

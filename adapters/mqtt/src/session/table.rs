@@ -413,15 +413,17 @@ impl Sessions {
         all
     }
 
-    /// Ends the connections of a ClientID, in every listener group, and its sessions when they are to be `purged`. Says how
+    /// Ends the connections that are `meant` by ClientID or number, and their sessions when they are to be `purged`. Says how
     /// many of them there were.
-    pub(crate) fn kill(&self, client_id: &str, purged: bool) -> usize {
+    pub(crate) fn kill(&self, meant: impl Fn(&str, u64) -> bool, purged: bool) -> usize {
         let mut killed = 0;
         for shard in &self.shards {
             let _whole = self.journal.whole();
             let mut shard = lock(shard);
-            let keys = shard.keys().filter(|key| *key.client_id == *client_id);
-            let keys: Vec<TableKey> = keys.cloned().collect();
+            let found = shard
+                .iter()
+                .filter(|(key, it)| meant(&key.client_id, it.session.number()));
+            let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
             let mut ended = Vec::new();
             for key in &keys {
                 match shard.get(key).map(|entry| &entry.life) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::dial::errno;
 use super::driver::Connection;
@@ -251,6 +251,9 @@ impl Listener {
     }
 }
 
+/// The connections of so long a time may be accepted at once.
+const ACCEPT_BURST: Duration = Duration::from_secs(2);
+
 /// Accepts until the endpoint is unbound or closed.
 pub(crate) async fn run(
     shared: Arc<Shared>,
@@ -261,7 +264,16 @@ pub(crate) async fn run(
     let slots = Arc::new(Slots::default());
     let mut pause = ACCEPT_BACKOFF.0;
     let mut leaving = phase.clone();
+    let each = Duration::from_secs(1).checked_div(shared.options.max_accepts_per_second);
+    // When all that were let in would have come at that rate.
+    let mut due = Instant::now();
     loop {
+        if let Some(early) = due.checked_duration_since(Instant::now() + ACCEPT_BURST) {
+            tokio::select! {
+                () = left(&mut leaving) => break,
+                () = sleep(early) => {}
+            }
+        }
         let accepted = tokio::select! {
             biased;
             () = left(&mut leaving) => break,
@@ -317,6 +329,7 @@ pub(crate) async fn run(
             continue;
         }
         shared.emit(EventKind::Accepted, &name, 0, "");
+        due = due.max(Instant::now()) + each.unwrap_or_default();
         let connection = Connection {
             shared: Arc::clone(&shared),
             stream: Arc::new(stream),

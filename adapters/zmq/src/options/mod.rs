@@ -222,6 +222,8 @@ pub struct SocketOptions {
     pub max_handshakes: usize,
     /// Handshakes at a time per listener from one IP address. Default 32.
     pub max_handshakes_per_address: usize,
+    /// Connections that one endpoint accepts in a second; more wait in the backlog. Default 0: no bound.
+    pub max_accepts_per_second: u32,
     /// Subscriptions of one peer. Default 10 000.
     pub max_subscriptions: usize,
     /// Octets of one subscription. Default 4096.
@@ -335,6 +337,7 @@ impl Default for SocketOptions {
             max_peers: 4096,
             max_handshakes: 256,
             max_handshakes_per_address: 32,
+            max_accepts_per_second: 0,
             max_subscriptions: 10_000,
             max_prefix_bytes: 4096,
             require_socket_type: false,

@@ -233,6 +233,7 @@ impl SocketOptions {
             "queue_bytes" => self.queue_bytes = value.number()?,
             "max_frames" => self.max_frames = value.number()?,
             "max_peers" => self.max_peers = value.number()?,
+            "max_accepts_per_second" => self.max_accepts_per_second = value.number()?,
             "max_handshakes" => self.max_handshakes = value.number()?,
             "max_handshakes_per_address" => self.max_handshakes_per_address = value.number()?,
             "max_subscriptions" => self.max_subscriptions = value.number()?,

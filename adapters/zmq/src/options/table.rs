@@ -298,6 +298,7 @@ pub const OPTIONS: &[OptionInfo] = &[
     row("max_peers", None, Set),
     row("max_handshakes", None, Set),
     row("max_handshakes_per_address", None, Set),
+    row("max_accepts_per_second", None, Set),
     row("max_subscriptions", None, Set),
     row("max_prefix_bytes", None, Set),
     row("require_socket_type", None, Set),

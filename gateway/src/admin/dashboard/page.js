@@ -94,7 +94,7 @@ const ACTS = {
   pause: (name) => ask(`/api/v1/routes/${part(name)}:pause`, "POST").then(() => `${name} takes nothing more until it is resumed.`),
   resume: (name) => ask(`/api/v1/routes/${part(name)}:resume`, "POST").then(() => `${name} goes on.`),
   reconnect: (name) => ask(`/api/v1/brokers/${part(name)}:reconnect`, "POST").then(() => `${name} is dialled anew.`),
-  end: async (name) => (await sure("End this connection?", `“${name}” may come back at once; its session stays.`, "End it")) && ask(`/api/v1/sessions/${part(name)}`, "DELETE").then((it) => `${it.ended} connection ended.`),
+  end: async (name) => (await sure("End this connection?", "Its client may come back at once; its session stays.", "End it")) && ask(`/api/v1/sessions/${part(name)}`, "DELETE").then((it) => `${it.ended} connection ended.`),
   replay: (id) => ask(`/api/v1/deadletters/${part(id)}:replay`, "POST").then(() => "It is on its way again."),
   "replay-all": (name) => ask(`/api/v1/deadletters:replay?route=${part(name)}`, "POST").then((it) => `${it.messages} messages are on their way again.`),
   discard: async (id) => (await sure("Discard this message?", "Nobody can bring it back.", "Discard it")) && ask(`/api/v1/deadletters/${part(id)}`, "DELETE").then(() => "It is gone."),

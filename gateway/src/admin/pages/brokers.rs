@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use crate::admin::access::Caller;
 use crate::admin::paging::{Asked, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::state::{BrokerView, State};
+use crate::state::{BrokerView, LastError, State};
 
 /// One broker, now.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -24,6 +24,8 @@ pub(crate) struct BrokerInfo {
     state: String,
     /// Why it is not running.
     reason: Option<String>,
+    /// Why it was last away.
+    last_error: Option<LastError>,
     /// Since when it is as it is.
     for_seconds: u64,
     /// Connections so far.
@@ -34,7 +36,7 @@ pub(crate) struct BrokerInfo {
 }
 
 impl BrokerInfo {
-    pub(crate) fn of(broker: &BrokerView, now: Instant) -> Self {
+    pub(crate) fn of(state: &State, broker: &BrokerView, now: Instant) -> Self {
         Self {
             name: broker.name.to_string(),
             protocol: broker.protocol.to_owned(),
@@ -43,6 +45,7 @@ impl BrokerInfo {
             reason: broker.reason.map(str::to_owned),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),
             connects: broker.connects,
+            last_error: state.pulse().broker_error(&broker.name),
             in_flight: broker.in_flight,
             rtt_seconds: broker.rtt.map(|rtt| rtt.as_secs_f64()),
         }
@@ -54,7 +57,7 @@ fn all(state: &State) -> Vec<BrokerInfo> {
     state
         .brokers()
         .iter()
-        .map(|it| BrokerInfo::of(it, now))
+        .map(|it| BrokerInfo::of(state, it, now))
         .collect()
 }
 
@@ -95,7 +98,7 @@ pub(in crate::admin) async fn act(
         return Err(Problem::malformed("say what to do: `:reconnect`"));
     };
     if !state.0.reconnect(name) {
-        return Err(Problem::unknown("broker that can be dialled anew", name));
+        return Err(Problem::unknown("broker", name));
     }
     caller.note(
         &state.0,

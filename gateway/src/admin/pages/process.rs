@@ -21,7 +21,7 @@ use crate::admin::problem::Problem;
 use crate::config::settings::{Change, Setting};
 use crate::config::{DefaultKey, Finding, defaults, load_text, needs_restart};
 use crate::logging;
-use crate::state::{Alarm, Order, OrderError, Reloaded, State};
+use crate::state::{Alarm, Order, OrderError, RaisedAlarm, Reloaded, State, resident_bytes};
 
 /// Longest wait for a reload or a check that was asked for.
 const RELOAD: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Version of this page.
     schema: u32,
-    /// `starting`, `ready`, `draining`.
+    /// `starting`, `ready`, `unready` (`/readyz` says why), `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
@@ -50,6 +50,12 @@ pub(crate) struct Status {
     uptime_seconds: u64,
     /// What is wrong now.
     alarms: Vec<Alarm>,
+    /// The last 100, newest first.
+    recent_alarms: Vec<RaisedAlarm>,
+    /// Memory in use, where the system tells.
+    memory_bytes: Option<u64>,
+    /// 0; 1 above `memory_high`; 2 above `memory_max`.
+    memory_pressure: u8,
     listeners: Vec<BoundView>,
     brokers: Vec<BrokerInfo>,
     routes: Vec<RouteView>,
@@ -62,6 +68,8 @@ impl Status {
             "draining"
         } else if state.is_ready() {
             "ready"
+        } else if state.is_started() {
+            "unready"
         } else {
             "starting"
         };
@@ -76,11 +84,14 @@ impl Status {
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
             alarms: state.pulse().alarms(),
+            recent_alarms: state.pulse().recent_alarms(),
+            memory_bytes: resident_bytes(),
+            memory_pressure: state.pressure() as u8,
             listeners: state.bound().iter().map(BoundView::of).collect(),
             brokers: state
                 .brokers()
                 .iter()
-                .map(|it| BrokerInfo::of(it, now))
+                .map(|it| BrokerInfo::of(state, it, now))
                 .collect(),
             routes: routes
                 .iter()
@@ -314,14 +325,26 @@ pub(in crate::admin) async fn log_level(
 /// Who the process is on the weida side.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct IdentityView {
-    /// What stands in the addresses and trust lists of peers.
+    /// What stands in the addresses and trust lists of peers: the key in force, then the next one if one waits.
     fingerprints: Vec<String>,
+    /// When the certificate in force ends.
+    expires: Option<String>,
+    /// The next key is in force from the first start after this.
+    next_from: Option<String>,
 }
 
 /// Who the process is on the weida side.
 #[utoipa::path(get, path = "/api/v1/identity", tag = "process", responses((status = 200, body = IdentityView)))]
 pub(in crate::admin) async fn identity(Shared(state): Shared<Arc<State>>) -> Json<IdentityView> {
+    let (file, ends) = state.identity().cloned().unzip();
+    // `identity rotate` writes it while the process runs.
+    let read = tokio::task::spawn_blocking(move || crate::identity::next(&file?).ok()?);
+    let next = read.await.ok().flatten();
+    let keys = std::iter::once(state.fingerprint()).chain(next.as_ref().map(|it| it.fingerprint));
+    let time = |at| humantime::format_rfc3339_seconds(at).to_string();
     Json(IdentityView {
-        fingerprints: vec![state.fingerprint().to_string()],
+        fingerprints: keys.map(|it| it.to_string()).collect(),
+        expires: ends.flatten().map(time),
+        next_from: next.map(|it| time(it.due)),
     })
 }

@@ -18,7 +18,7 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{Asked, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::route::RouteHandle;
-use crate::state::State;
+use crate::state::{LastError, State};
 
 /// One route, now.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -37,6 +37,8 @@ pub(crate) struct RouteView {
     pub(crate) state: String,
     /// Why it does nothing.
     reason: Option<String>,
+    /// What last held it up, or cost it a message.
+    last_error: Option<LastError>,
     /// What it loses by configuration.
     loss: Vec<String>,
     /// Messages that entered it.
@@ -113,6 +115,7 @@ impl RouteView {
             ack_on: config.ack_on.to_string(),
             state: is.as_str().to_owned(),
             reason: reason.map(str::to_owned),
+            last_error: state.pulse().route_error(route.id()),
             loss: config.loss.iter().map(ToString::to_string).collect(),
             received: row.received,
             delivered: row.delivered,

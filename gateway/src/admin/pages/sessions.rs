@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::extract::{Path, RawQuery, State as Shared};
-use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -12,6 +11,7 @@ use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::problem::Problem;
 use crate::state::{SessionInfo, State};
 
 /// Which sessions.
@@ -22,6 +22,8 @@ pub(crate) struct Which {
     principal: Option<String>,
     /// Only those of this listener.
     listener: Option<String>,
+    /// Only those whose clients call themselves so.
+    unproved_id: Option<String>,
 }
 
 /// Sessions, clients there or not.
@@ -39,10 +41,34 @@ pub(in crate::admin) async fn list(
             .as_ref()
             .is_none_or(|want| *want == it.principal);
         let listener = which.listener.as_ref();
-        principal && listener.is_none_or(|want| it.listener.as_ref() == Some(want))
+        let claim = which.unproved_id.as_ref();
+        principal
+            && claim.is_none_or(|want| *want == it.unproved_id)
+            && listener.is_none_or(|want| it.listener.as_ref() == Some(want))
     });
     all.sort_by_key(|it| it.number);
     Json(paging.page(all, |it| it.number))
+}
+
+/// One session.
+#[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions",
+    params(("id" = u64, Path, description = "its `number`")),
+    responses((status = 200, body = SessionInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn one(
+    Shared(state): Shared<Arc<State>>,
+    Path(id): Path<String>,
+) -> Result<Json<SessionInfo>, Problem> {
+    find(&state, &id).map(Json)
+}
+
+/// By our number: what a client calls itself, one of another principal may call itself too.
+fn find(state: &State, id: &str) -> Result<SessionInfo, Problem> {
+    let number = id.parse().ok();
+    let found = state
+        .sessions()
+        .into_iter()
+        .find(|it| Some(it.number) == number);
+    found.ok_or_else(|| Problem::unknown("session", id))
 }
 
 /// How many sessions ended.
@@ -51,32 +77,35 @@ pub(crate) struct EndedSessions {
     ended: usize,
 }
 
-/// Ends the connections of an MQTT ClientID; with `?purge` its sessions too, with everything that waits for them, and the kept links of an AMQP container-id that is away: others get their messages.
-#[utoipa::path(delete, path = "/api/v1/sessions/{client_id}", tag = "sessions",
-    params(("client_id" = String, Path, description = "what the client calls itself"),
-        ("purge" = Option<String>, Query, description = "ends the sessions too")),
-    responses((status = 200, body = EndedSessions), (status = 404, body = EndedSessions)))]
+/// Ends the connection of an MQTT session; with `?purge` the session too, with everything that waits for it, or the kept link of an AMQP client that is away: others get its messages.
+#[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
+    params(("id" = u64, Path, description = "its `number`"),
+        ("purge" = Option<String>, Query, description = "ends the session too")),
+    responses((status = 200, body = EndedSessions), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn end(
     Shared(state): Shared<Arc<State>>,
     Extension(caller): Extension<Caller>,
-    Path(client_id): Path<String>,
+    Path(id): Path<String>,
     RawQuery(query): RawQuery,
-) -> (StatusCode, Json<EndedSessions>) {
+) -> Result<Json<EndedSessions>, Problem> {
     let purge = query.is_some_and(|query| query.split('&').any(|pair| pair == "purge"));
-    let ended = state.end_sessions(&client_id, purge);
+    let SessionInfo {
+        number,
+        unproved_id,
+        principal,
+        ..
+    } = find(&state, &id)?;
+    let ended = state.end_sessions(number, purge);
     info!(
         code = "ADM002",
-        claimed_id = ?client_id,
+        session = number,
+        claimed_id = ?unproved_id,
         purge,
         ended,
         by = %caller,
-        "sessions ended by an operator"
+        "a session is ended by an operator"
     );
-    let more = json!({ "unproved_id": client_id, "purge": purge, "ended": ended });
+    let more = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
     caller.note(&state, "session-end", more);
-    let status = match ended {
-        0 => StatusCode::NOT_FOUND,
-        _ => StatusCode::OK,
-    };
-    (status, Json(EndedSessions { ended }))
+    Ok(Json(EndedSessions { ended }))
 }

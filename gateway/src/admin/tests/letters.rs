@@ -12,7 +12,7 @@ use crate::config::valid::DeadLetterBounds;
 use crate::kept::{Kept, Why};
 
 /// A process whose only route has these dead letters.
-async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
+pub(super) async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
     let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
     let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
     let hub = r#"to = { weida = "weida://sha256:abababababababababababababababababababababababababababababababab@hub:7443/in", pattern = "push" }"#;

@@ -51,12 +51,10 @@ pub(super) fn check(
     });
     let sockets =
         peers(bound.chain(brokers.iter().filter_map(Broker::zmq))).saturating_add(clients);
-    if mqtt().next().is_none() && sockets == 0 {
-        return;
-    }
+    let has_clients = mqtt().next().is_some() || sockets > 0;
     let view = root.table_or_empty("limits");
     let held = limits.max_held_bytes as u64;
-    if view.has("max_held_bytes") && held > memory {
+    if has_clients && view.has("max_held_bytes") && held > memory {
         report.error(
             "E071",
             view.at("max_held_bytes"),
@@ -71,9 +69,11 @@ pub(super) fn check(
         return;
     }
     let buffers: u64 = routes.iter().map(|it| it.config.waiting_bytes()).sum();
-    let worst = sessions(mqtt(), limits)
-        .saturating_add(sockets)
-        .saturating_add(buffers);
+    let sessions = match has_clients {
+        true => sessions(mqtt(), limits),
+        false => 0,
+    };
+    let worst = sessions.saturating_add(sockets).saturating_add(buffers);
     if worst > memory {
         let message = format!(
             "all sessions and routes together may hold {}, this machine has {}",
@@ -158,9 +158,7 @@ pub(super) fn about(bytes: u64) -> String {
 
 /// The limit of the control group, else the memory of the machine.
 pub(super) fn machine_memory() -> Option<u64> {
-    let group = std::fs::read_to_string("/sys/fs/cgroup/memory.max")
-        .ok()
-        .and_then(|text| text.trim().parse::<u64>().ok());
+    let group = super::cgroup::memory_limit();
     let total = std::fs::read_to_string("/proc/meminfo")
         .ok()
         .and_then(|text| {

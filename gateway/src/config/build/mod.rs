@@ -6,6 +6,7 @@
 mod access;
 mod amqp;
 mod broker;
+mod cgroup;
 mod files;
 mod graph;
 mod listen;

@@ -67,6 +67,8 @@ pub(super) fn gateway(
         data_dir: folder.path(data_dir.text),
         drain_timeout,
         drain_delay,
+        strict_start: view.bool("strict_start").unwrap_or(false),
+        strict_readiness: view.text("readiness").is_some_and(|it| it.text == "strict"),
     })
 }
 

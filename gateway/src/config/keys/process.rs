@@ -1,8 +1,6 @@
 //! Keys of the process: `[gateway]`, `[identity]`, `[store]`, `[limits]`, `[admin]`, `[telemetry]`.
 
-use super::{
-    DAY, GIB, HOUR, KIB, Key, Kind, MAX_MESSAGE, MIB, Word, YEAR, has, later_but, now, soon,
-};
+use super::{DAY, GIB, HOUR, KIB, Key, Kind, MAX_MESSAGE, MIB, Word, YEAR, has, now, soon};
 
 pub(super) const GATEWAY: &[Key] = &[
     now(
@@ -41,11 +39,17 @@ pub(super) const GATEWAY: &[Key] = &[
         "`false`",
         "Accept secrets written into the file, with a warning.",
     ),
-    later_but("strict_start", Kind::Bool, &["false"]),
-    later_but(
+    now(
+        "strict_start",
+        Kind::Bool,
+        "`false`",
+        "Not ready before every broker was connected; exit code 1 when one was not within 10 s.",
+    ),
+    now(
         "readiness",
         Kind::Choice(&[has("started"), has("strict")]),
-        &["started"],
+        "`\"started\"`",
+        "With `strict` the gateway is ready only while every broker is connected.",
     ),
 ];
 

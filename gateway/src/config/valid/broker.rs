@@ -1,5 +1,6 @@
 //! Checked `[[broker]]` tables; what MQTT needs to know is the adapter's own type. `[gateway.md 2.2, 2.5] [mqtt 13.1]`
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use weida_amqp::amqp10::client::Broker as NodeBroker;
@@ -34,6 +35,18 @@ pub enum BrokerKind {
 }
 
 impl Broker {
+    /// The certificate that we show there, if any.
+    #[must_use]
+    pub fn cert_file(&self) -> Option<&PathBuf> {
+        match &self.kind {
+            BrokerKind::Mqtt(it) => it.tls.cert_file.as_ref(),
+            BrokerKind::Nats(it) => it.tls.cert_file.as_ref(),
+            BrokerKind::Amqp091(it) => it.client.tls.cert_file.as_ref(),
+            BrokerKind::Amqp10(it) => it.tls.cert_file.as_ref(),
+            BrokerKind::Zmq(_) => None,
+        }
+    }
+
     /// The MQTT client, when it is one.
     #[must_use]
     pub fn mqtt(&self) -> Option<&MqttBroker> {

@@ -139,6 +139,10 @@ pub struct Gateway {
     pub drain_timeout: Duration,
     /// How long to go on serving, unready, before the drain stops accepting; part of `drain_timeout`. Default 0.
     pub drain_delay: Duration,
+    /// A broker that is not reached at the start ends the process. Default false.
+    pub strict_start: bool,
+    /// Ready only while every broker is connected. Default false.
+    pub strict_readiness: bool,
 }
 
 /// `[identity]`: the only thing weida peers see.

@@ -30,6 +30,7 @@ struct Disk {
     /// Operations until the power goes.
     left: Option<u32>,
     dark: bool,
+    read_only: bool,
     /// Bytes that the file may still grow.
     room: Option<u64>,
     /// Counts starts of the machine: what was open before is dead.
@@ -61,6 +62,10 @@ impl Power {
 
     pub(super) fn syncs(&self) -> usize {
         self.disk().syncs
+    }
+
+    pub(super) fn remount(&self, read_only: bool) {
+        self.disk().read_only = read_only;
     }
 
     pub(super) fn fail_syncs(&self, fails: bool) {
@@ -219,6 +224,9 @@ impl StorageBackend for File {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut disk = self.power.disk();
         disk.operate(self.life)?;
+        if disk.read_only {
+            return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+        }
         let offset = usize::try_from(offset).unwrap();
         put(&mut disk.seen, offset, data);
         disk.pending.push(Pending::Bytes(offset, data.to_vec()));

@@ -1,11 +1,13 @@
 //! redb on a disk whose power the suite holds.
 
+use std::time::Duration;
+
 use rand::rngs::StdRng;
 use weida_bridge::store::contract::faults::{self, Bounded, FLIP_ROWS, Medium};
 use weida_bridge::{Store as _, StoreError};
 
 use super::power::Power;
-use super::rules;
+use super::{put, rules};
 use crate::store::SyncMode;
 use crate::store::disk::DiskStore;
 use crate::store::redb::Redb;
@@ -128,4 +130,29 @@ async fn gateway_12_a_failed_sync_ends_the_store() {
 #[tokio::test]
 async fn gateway_16_redb_keeps_what_routes_promised_when_the_power_goes() {
     super::routes::power_cuts(&mut Machine::new(Power::default()), 100).await;
+}
+
+/// Nothing is promised meanwhile, nothing from before is lost, and nobody has to restart anything.
+#[tokio::test]
+async fn scenario_33_a_disk_that_is_read_only_for_a_while() {
+    let (power, rules) = (Power::default(), rules());
+    let meter = std::sync::Arc::clone(&rules.meter);
+    let store =
+        DiskStore::start(Redb::open(power.clone(), SyncMode::Group).unwrap(), rules).unwrap();
+    put(&store, "before", 8).await.unwrap();
+    power.remount(true);
+    for _ in 0..2 {
+        let refused = put(&store, "meanwhile", 8).await;
+        assert!(matches!(refused, Err(StoreError::Io(_))), "{refused:?}");
+        // Long enough for the file to be opened again, in vain.
+        tokio::time::sleep(Duration::from_millis(600)).await;
+    }
+    let errors = meter
+        .samples()
+        .into_iter()
+        .find(|it| it.labels == [("kind", "io".into())]);
+    assert_eq!(errors.unwrap().value, crate::state::Value::Counter(2));
+    power.remount(false);
+    put(&store, "after", 8).await.unwrap();
+    assert!(store.get("before".into()).await.unwrap().is_some());
 }

@@ -357,6 +357,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 Ok(None) => return,
                 Err(violation) => {
                     info!(%violation, from = %self.from, "a client broke a rule of AMQP");
+                    self.host.gate.violated(self.from.ip(), Instant::now());
                     self.refused(Refusal::Malformed);
                     self.closed.get_or_insert(Closed::Violation);
                     return;
@@ -381,11 +382,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Opened(open) => {
                 self.open_until = None;
                 self.container_id = Some(open.container_id.clone());
+                if self.host.fabric.pressure().refuses_sessions() {
+                    return self.no_room("the gateway is short of memory");
+                }
                 let caller = self.caller.get_or_insert_with(Caller::anonymous).clone();
                 if !caller.principal.is_anonymous() {
                     self.place = self.host.gate.principal(&caller.principal);
                     if self.place.is_none() {
-                        return self.too_many();
+                        return self.no_room("too many connections of this client");
                     }
                 }
                 debug!(principal = %caller.principal, claimed_id = ?Claim(&open.container_id), "open");
@@ -572,10 +576,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         metrics.refused(RefusedOp::Connect, why).add(1);
     }
 
-    /// The client has as many connections as it may.
-    fn too_many(&mut self) {
+    /// The client may come again when there is room.
+    fn no_room(&mut self, why: &'static str) {
         self.refused(Refusal::Limit);
-        let why = "too many connections of this client";
+
         let error = ErrorBody::new(Condition::ResourceLimitExceeded, why);
         self.connection.close(Some(error));
         self.closed.get_or_insert(Closed::Handshake);

@@ -14,6 +14,10 @@ use crate::amqp10::config::ListenerConfig;
 
 /// Failed logins of one address within a minute, beyond which its logins are not looked at.
 const MAX_FAILURES: u32 = 10;
+/// Connections of one address that break a rule within a minute, after which it is banned for one. [gateway 14]
+const MAX_VIOLATIONS: u32 = 20;
+/// The new connections of so long a time may come at once.
+const BURST: Duration = Duration::from_secs(2);
 const MINUTE: Duration = Duration::from_secs(60);
 /// Addresses with failed logins that are remembered.
 const MAX_REMEMBERED: usize = 16_384;
@@ -25,6 +29,7 @@ pub(crate) struct Gate {
     principals: Arc<Places<Principal>>,
     newcomers: Arc<Newcomers>,
     failures: Mutex<HashMap<IpAddr, Failures>>,
+    violations: Mutex<HashMap<IpAddr, Failures>>,
 }
 
 #[derive(Debug)]
@@ -40,6 +45,7 @@ impl Gate {
             principals: Places::new(config.max_connections_per_principal),
             newcomers: Newcomers::new(config.max_handshakes),
             failures: Mutex::default(),
+            violations: Mutex::default(),
         }
     }
 
@@ -66,22 +72,51 @@ impl Gate {
     }
 
     pub(super) fn login_failed(&self, ip: IpAddr, now: Instant) {
-        let mut failures = lock(&self.failures);
-        if failures.len() >= MAX_REMEMBERED {
-            failures.retain(|_, it| it.lasts(now));
-        }
-        if failures.len() < MAX_REMEMBERED {
-            let fresh = || Failures {
-                since: now,
-                count: 0,
-            };
-            let known = failures.entry(owner(ip)).or_insert_with(fresh);
-            if !known.lasts(now) {
-                *known = fresh();
-            }
-            known.count = known.count.saturating_add(1);
+        count(&mut lock(&self.failures), ip, now);
+    }
+
+    /// A client there broke a rule. Loopback is never banned: a local proxy is one address for everybody.
+    pub(super) fn violated(&self, ip: IpAddr, now: Instant) {
+        if !ip.to_canonical().is_loopback()
+            && let Some(known) = count(&mut lock(&self.violations), ip, now)
+            && known.count == MAX_VIOLATIONS
+        {
+            // The ban has a whole minute.
+            known.since = now;
         }
     }
+
+    pub(super) fn is_banned(&self, ip: IpAddr, now: Instant) -> bool {
+        let violations = lock(&self.violations);
+        let known = violations.get(&owner(ip));
+        known.is_some_and(|it| it.count >= MAX_VIOLATIONS && it.lasts(now))
+    }
+}
+
+/// One more of an address, where there is room to remember it.
+fn count(all: &mut HashMap<IpAddr, Failures>, ip: IpAddr, now: Instant) -> Option<&mut Failures> {
+    if all.len() >= MAX_REMEMBERED {
+        all.retain(|_, it| it.lasts(now));
+    }
+    if all.len() >= MAX_REMEMBERED {
+        return None;
+    }
+    let fresh = || Failures {
+        since: now,
+        count: 0,
+    };
+    let known = all.entry(owner(ip)).or_insert_with(fresh);
+    if !known.lasts(now) {
+        *known = fresh();
+    }
+    known.count = known.count.saturating_add(1);
+    Some(known)
+}
+
+/// Counts a connection that is let in, and says how long the next one stays in the backlog. `due`: when all so far would have come at that rate.
+pub(super) fn pace(due: &mut Instant, per_second: u32, now: Instant) -> Option<Duration> {
+    *due = now.max(*due) + Duration::from_secs(1) / per_second.max(1);
+    due.checked_duration_since(now + BURST)
 }
 
 impl Failures {
@@ -191,5 +226,20 @@ mod tests {
         assert!(gate.may_log_in(bad, now + MINUTE));
         gate.login_failed(bad, now + MINUTE);
         assert!(gate.may_log_in(bad, now + MINUTE), "counted anew");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gateway_14_violations_ban_an_address_for_a_minute() {
+        let (gate, begun) = (gate(), Instant::now());
+        let (far, local) = (IpAddr::from([192, 0, 2, 7]), IpAddr::from([127, 0, 0, 1]));
+        let at = |second: u32| begun + Duration::from_secs(second.into());
+        for second in 1..=MAX_VIOLATIONS {
+            assert!(!gate.is_banned(far, at(second)));
+            gate.violated(far, at(second));
+            gate.violated(local, at(second));
+        }
+        assert!(!gate.is_banned(local, at(MAX_VIOLATIONS)));
+        assert!(gate.is_banned(far, at(MAX_VIOLATIONS + 59)));
+        assert!(!gate.is_banned(far, at(MAX_VIOLATIONS + 60)));
     }
 }

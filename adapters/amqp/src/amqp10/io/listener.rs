@@ -11,11 +11,11 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info_span, warn};
-use weida_bridge::Fabric;
 use weida_bridge::newcomers::Newcomer;
+use weida_bridge::{Fabric, TurnedAway, metrics as general};
 
 use super::driver::Driver;
-use super::gate::Gate;
+use super::gate::{Gate, pace};
 use crate::amqp10::Caller;
 use crate::amqp10::codec::Role;
 use crate::amqp10::config::ListenerConfig;
@@ -51,6 +51,15 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    fn turn_away_banned(&self, from: SocketAddr) {
+        let (op, cause) = (general::RefusedOp::Connect, Refusal::Banned);
+        self.metrics.refused(RefusedOp::Connect, cause).add(1);
+        self.fabric.turned_away(&TurnedAway {
+            address: Some(from.to_string()),
+            ..TurnedAway::new(&self.config.name, op, cause.as_str())
+        });
+    }
+
     /// Whether a client that comes back can be told from a stranger. [weida S8-34]
     pub(crate) fn knows(&self, principal: &str) -> bool {
         principal != ANONYMOUS || self.config.anonymous_sessions
@@ -136,6 +145,7 @@ impl Listener {
             at,
         } = self;
         let mut connections = JoinSet::new();
+        let mut due = Instant::now();
         let verdict = loop {
             let accepted = tokio::select! {
                 biased;
@@ -149,6 +159,11 @@ impl Listener {
             match accepted {
                 Ok((socket, from)) => {
                     host.metrics.accepted.add(1);
+                    let now = Instant::now();
+                    if host.gate.is_banned(from.ip(), now) {
+                        host.turn_away_banned(from);
+                        continue;
+                    }
                     let Some(place) = host.gate.address(from.ip()) else {
                         let refused = host.metrics.refused(RefusedOp::Connect, Refusal::Limit);
                         refused.add(1);
@@ -169,6 +184,10 @@ impl Listener {
                         }
                         .instrument(span),
                     );
+                    if let Some(pause) = pace(&mut due, host.config.new_connections_per_second, now)
+                    {
+                        stop.run_until_cancelled(sleep(pause)).await;
+                    }
                 }
                 Err(error) if is_temporary(&error) => {
                     debug!(%at, %error, "accept failed, trying again");

@@ -368,6 +368,11 @@ impl Termini {
         self.end_those(|it| !it.is_attached && *it.row.container_id == *container_id)
     }
 
+    /// The same for the one link that [`links`](Self::links) shows with this number.
+    pub fn end_one(&self, number: u64) -> usize {
+        self.end_those(|it| !it.is_attached && it.number == number)
+    }
+
     /// Ends a link whose client said so before it had it, unless somebody has it now.
     pub(crate) fn end_link(&self, key: &LinkKey) {
         let mut known = self.lock();

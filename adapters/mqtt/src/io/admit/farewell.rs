@@ -21,7 +21,7 @@ use crate::state::Connection;
 pub(super) struct Connected {
     pub(super) claim: Claim,
     pub(super) counted: Counted,
-    pub(super) _entered: Entered,
+    pub(super) entered: Entered,
 }
 
 /// One session of the gauge; dropped without an end, its task panicked, and that is counted as such.
@@ -79,6 +79,9 @@ async fn part<I: Intakes>(
     end: End,
 ) {
     connected.counted.ended(end.closed);
+    if matches!(end.closed, Closed::Malformed | Closed::ProtocolError) {
+        connected.entered.violated();
+    }
     debug!(reason = end.closed.as_str(), "connection ended");
     let session = Arc::clone(connected.claim.attached.session());
     let estate = &mut connected.claim.estate;
