@@ -276,7 +276,7 @@ to = {{ broker = "b" }}
 /// All come at once, and all go at once; a message between others is delivered as before.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_27_a_crowd_comes_and_goes_at_once() {
-    let crowd = if is_long() { 9000 } else { 1000 };
+    let crowd = if is_long() { 10_000 } else { 1000 };
     let peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let text = common(&format!(
@@ -287,6 +287,8 @@ from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 "##
     ));
+    // The usual bound has no place for one beside the crowd.
+    let text = text.replace("auth = ", &format!("max_sessions = {}\nauth = ", crowd + 1));
     let gateway = Gateway::run(&text).await;
     let port = gateway.mqtt_port;
     let mut other = Client::connect(port, "other").await;

@@ -12,9 +12,12 @@ use weida_testkit::{Process, eventually, eventually_some};
 
 use crate::accepted::{Client, puback, publish};
 use crate::at_least_once::{MESSAGES, Peer, configuration, publisher};
+use crate::outages::Broker;
 use crate::world::{Gateway, PATIENCE, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;
+/// Between two messages of one client of the mixed load: it is about time, not about speed.
+const PACE: Duration = Duration::from_millis(20);
 
 /// How long a destination is away: the duration is what is tested.
 fn outage() -> Duration {
@@ -118,7 +121,7 @@ async fn scenario_5_drop_oldest_counts_what_is_missing() {
     );
 }
 
-/// Messages both ways, clients that come and go, a destination that is cut again and again: memory and descriptors stay where
+/// Messages both ways, clients that come and go, a destination that is cut and a broker that is killed again and again: memory and descriptors stay where
 /// they were, and every message is accounted for.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_34_nothing_grows_under_mixed_load() {
@@ -140,7 +143,23 @@ publish = ["/in"]
 [admin]"#;
     let text = configuration(&url).replace("[admin]", more).replace(
         "publish = [\"plant/#\"]",
-        "publish = [\"plant/#\"]\nsubscribe = [\"#\"]",
+        "publish = [\"#\"]\nsubscribe = [\"#\"]",
+    );
+    let mut broker = Broker::start().await;
+    let text = format!(
+        r#"{text}
+[[broker]]
+name = "b"
+protocol = "mqtt"
+url = "mqtt://127.0.0.1:{}"
+reconnect = {{ min = "10ms", max = "200ms" }}
+
+[[route]]
+name = "out"
+from = {{ listen = "mqtt", filter = "out/#", qos = 1 }}
+to = {{ broker = "b", qos = 1 }}
+"#,
+        broker.port
     );
     let gateway = Gateway::run(&text).await;
     let port = gateway.mqtt_port;
@@ -159,6 +178,15 @@ publish = ["/in"]
                 .await;
             sensor.hears(&puback(1)).await;
             counted.fetch_add(1, Relaxed);
+            sleep(PACE).await;
+        }
+    });
+    load.spawn(async move {
+        let mut meter = Client::connect(port, "meter").await;
+        loop {
+            meter.say(&publish("out/7", 1, b"21.5")).await;
+            meter.hears(&puback(1)).await;
+            sleep(PACE).await;
         }
     });
     let to_gateway = format!("{}/in", gateway.weida);
@@ -174,6 +202,7 @@ publish = ["/in"]
             pusher.send_with(meta, b"open").await.unwrap();
             let taken = display.takes("cmd/7", b"open").await;
             display.say(&puback(taken)).await;
+            sleep(PACE).await;
         }
     });
     load.spawn(async move {
@@ -182,7 +211,7 @@ publish = ["/in"]
             visitor.subscribe("nothing/#").await;
             drop(visitor);
             // No more of them a second than the system has ports for.
-            sleep(Duration::from_millis(10)).await;
+            sleep(PACE).await;
         }
     });
 
@@ -202,11 +231,16 @@ publish = ["/in"]
         if fifth > 0 {
             let cut = eventually(|| peer.cut(&gateway.fingerprint) == 1, PATIENCE).await;
             assert!(cut, "no connection came back");
+            broker.process.kill().unwrap();
+            let delivered = r#"weida_gateway_route_delivered_total{route="out"}"#;
+            let before = gateway.metric(delivered).await.unwrap();
+            broker.come_back().await;
+            gateway.metric_reaches(delivered, before + 2.0).await;
         }
     }
     load.shutdown().await;
     let acknowledged = acknowledged.load(Relaxed);
-    assert!(acknowledged > 100, "{acknowledged}");
+    assert!(acknowledged > 20, "{acknowledged}");
     let arrived = || peer.seen().values().sum::<u32>();
     let all = eventually(|| arrived() >= acknowledged, PATIENCE).await;
     assert!(all, "{} of {acknowledged} acknowledged", arrived());

@@ -8,6 +8,7 @@ mod at_least_once;
 mod bridged;
 mod capture;
 mod certificates;
+mod crashes;
 mod crossings;
 mod crowds;
 mod endings;

@@ -12,14 +12,14 @@ use crate::at_least_once::{Peer, publisher_of};
 use crate::world::{Gateway, PATIENCE, finish, is_long, report};
 
 /// Mosquitto in a folder and on a port that another one may have had.
-struct Broker {
-    process: Process,
+pub(crate) struct Broker {
+    pub(crate) process: Process,
     folder: PathBuf,
-    port: u16,
+    pub(crate) port: u16,
 }
 
 impl Broker {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
         let port = FreePort::take().unwrap().release().unwrap().port();
         Self::start_in(folder, port).await
@@ -34,13 +34,18 @@ impl Broker {
     }
 
     /// Ends as its operator would end it, and is there again.
-    async fn restart(&mut self) {
+    pub(crate) async fn restart(&mut self) {
         self.process.stop(PATIENCE).await.unwrap();
+        self.come_back().await;
+    }
+
+    /// Is there again, with what it wrote down when it last ended in peace.
+    pub(crate) async fn come_back(&mut self) {
         self.process = run(&self.folder, self.port).await;
     }
 
     /// A client with a session of its own there, which finds the broker again by itself.
-    async fn reader(&self, filter: &str) -> Process {
+    pub(crate) async fn reader(&self, filter: &str) -> Process {
         let port = self.port.to_string();
         Process::builder("stdbuf")
             .args([
@@ -81,7 +86,7 @@ async fn run(folder: &Path, port: u16) -> Process {
 }
 
 /// What the gateway's clients publish below `plant` goes to the broker at `address`.
-fn outward(address: &str, more: &str) -> String {
+pub(crate) fn outward(address: &str, more: &str) -> String {
     common(&format!(
         r##"
 [[broker]]
@@ -113,7 +118,7 @@ async fn falls(gateway: &Gateway, series: &str) -> Duration {
     begun.elapsed()
 }
 
-fn distinct(reader: &Process) -> usize {
+pub(crate) fn distinct(reader: &Process) -> usize {
     let lines = reader.stdout();
     let numbers = lines.iter().filter_map(|it| it.strip_prefix("got "));
     numbers.collect::<std::collections::BTreeSet<_>>().len()

@@ -58,12 +58,14 @@ async fn tar(arguments: &[&str]) {
     assert_eq!(code, Some(0), "{said}");
 }
 
-/// Leaves what the test wants to find: messages for a peer that is away, for a session that is away, and a retained one.
+/// Leaves what the test wants to find: messages for a peer that is away, for a session that is away, a retained one and a dead letter.
 async fn write(release: &Path) {
     let peer = Peer::start().await;
-    peer.leave().await;
     let folder = tempfile::tempdir().unwrap();
     let gateway = Gateway::run_in(folder.path().to_owned(), &configuration(release, &peer)).await;
+    // This peer never says that it has accepted anything.
+    mosquitto_pub(gateway.mqtt_port, &["-t", "orders", "-m", "77"], "").await;
+    peer.leave().await;
     drop(reader(gateway.mqtt_port).await);
     let lines: String = (0..KEPT).map(|number| format!("{number}\n")).collect();
     for topic in ["plant/7/count", "kept/x"] {
@@ -131,9 +133,12 @@ async fn scenario_35_an_earlier_release_can_be_replaced() {
         let state = ["-p", &port, "-t", "state", "-C", "1", "-W", "10"];
         let (_, state, _) = finish("mosquitto_sub", &state, b"").await;
         assert_eq!(state, "on");
+        let show = [&check[..2], &["routes", "dead", "show", "orders.0"]].concat();
+        let (_, letter, said) = finish(bin("weida-gateway").unwrap(), &show, b"").await;
+        assert!(letter.contains(r#""payload": "77""#), "{letter}{said}");
         gateway.law_holds().await;
         println!(
-            "{}: {KEPT} spilled, {got} of a session, 1 retained",
+            "{}: {KEPT} spilled, {got} of a session, 1 retained, 1 dead letter",
             release.display()
         );
         seen += 1;
