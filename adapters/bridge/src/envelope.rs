@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::{PeerIdentity, Topic};
 
+use crate::body::Body;
 use crate::limits;
 use crate::message_id::MessageId;
 use crate::outcome::DropCause;
@@ -23,6 +24,8 @@ pub struct Envelope {
     pub route: RouteId,
     /// Opaque bytes; never logged.
     pub payload: Bytes,
+    /// The payload where that is still coming, and `payload` empty; only on a route that is [streaming](crate::Fabric::streaming).
+    pub body: Option<Body>,
     /// The topic in weida spelling.
     pub topic: Topic,
     /// Media type, at most 256 bytes.
@@ -68,6 +71,7 @@ impl Envelope {
         Self {
             route,
             payload,
+            body: None,
             topic,
             content_type: None,
             trace: None,

@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use tower_service::Service;
 use weida_core::Filter;
 
+use crate::body::Streaming;
 use crate::envelope::Envelope;
 use crate::ledger::Ledger;
 use crate::outcome::{DropCause, Outcome, Refusal};
@@ -52,6 +53,12 @@ pub trait Fabric: Send + Sync + fmt::Debug + 'static {
     /// # Errors
     /// [`FabricErrorKind::UnknownRoute`] for a route that is not configured here.
     fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError>;
+
+    /// Whether an ingress route takes large bodies while they are still coming. Asked together with its service.
+    fn streaming(&self, route: &RouteId) -> Option<Streaming> {
+        let _: &RouteId = route;
+        None
+    }
 
     /// Keeps a message of an ingress route that could not even be handed to its service, where the route keeps what nobody takes.
     /// The source may let go after [`Outcome::DeadLettered`]; any other outcome says that nobody kept it.

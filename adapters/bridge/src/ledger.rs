@@ -85,6 +85,14 @@ impl Ledger {
         self.born(payload_bytes).dropped(cause);
     }
 
+    /// Counts bytes of a body that came after its message was born.
+    pub(crate) fn streamed(&self, received_bytes: usize, delivered_bytes: usize) {
+        self.received_bytes
+            .fetch_add(received_bytes as u64, Relaxed);
+        self.delivered_bytes
+            .fetch_add(delivered_bytes as u64, Relaxed);
+    }
+
     /// Counts messages that an earlier run of the process left on the disk: they are received and queued.
     pub fn found(&self, messages: u64, payload_bytes: u64) {
         self.received.fetch_add(messages, Relaxed);

@@ -8,7 +8,7 @@
 //!
 //! | Question | File |
 //! | --- | --- |
-//! | What travels? | [`envelope`]; how a repetition is known: [`message_id`] |
+//! | What travels? | [`envelope`]; how a repetition is known: [`message_id`]; piece by piece: [`body`] |
 //! | Under which rule? | [`route`] |
 //! | How is it named on the other side? | [`names`] |
 //! | Which header names are ours alone? | [`reserved`] |
@@ -65,6 +65,7 @@
 //! ```
 
 pub mod backoff;
+pub mod body;
 pub mod claim;
 pub mod envelope;
 pub mod fabric;
