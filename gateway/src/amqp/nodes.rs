@@ -41,6 +41,7 @@ fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String>
         return Err("the broker is not in its own configuration".to_owned());
     };
     let (counted, of) = (Arc::clone(&metrics), Arc::clone(&name));
+    let reconnect = Arc::new(connector.reconnect());
     let run: Run = Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = connector.run(stop).await {
@@ -57,7 +58,7 @@ fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String>
             let samples = counted.snapshot(&of, Instant::now());
             samples.into_iter().map(sample).collect()
         }),
-        reconnect: None,
+        reconnect: Some(reconnect),
         files: None,
         open: Box::new(move |_| Box::pin(async move { Ok(run) })),
     })

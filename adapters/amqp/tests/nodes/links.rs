@@ -67,7 +67,17 @@ async fn amqp_20_25_a_stolen_link_stays_stolen() {
     assert!(eventually(broken, PATIENCE).await);
     let again = timeout(Duration::from_millis(200), broker.raw()).await;
     assert!(again.is_err(), "it came back");
-    drop(peer);
+    // An operator's word reaches it, and one that runs as well.
+    let mut peers = vec![peer];
+    for _ in 0..2 {
+        (world.reconnect)();
+        let mut peer = broker.accept().await;
+        peer.attached().await;
+        let here = || world.fabric.reach_of("out") == Some(Reach::Here);
+        assert!(eventually(here, PATIENCE).await);
+        peers.push(peer);
+    }
+    drop(peers);
     world.stop().await;
 }
 

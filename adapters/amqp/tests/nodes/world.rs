@@ -22,6 +22,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
     pub(crate) metrics: Arc<BrokerMetrics>,
+    pub(crate) reconnect: Box<dyn Fn()>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -87,6 +88,7 @@ impl World {
         };
         let connector = Connector::new(config, Arc::new(fabric.clone())).unwrap();
         let metrics = Arc::clone(&connector.metrics()[0].1);
+        let reconnect = Box::new(connector.reconnect());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let token = stop.clone();
@@ -94,6 +96,7 @@ impl World {
         Self {
             fabric,
             metrics,
+            reconnect,
             stop,
             tasks,
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
@@ -33,6 +34,7 @@ pub struct Connector {
     diallers: Vec<Dialler>,
     metrics: Vec<(Arc<str>, Arc<BrokerMetrics>)>,
     drain: Duration,
+    anew: watch::Sender<()>,
 }
 
 impl Connector {
@@ -47,6 +49,7 @@ impl Connector {
             diallers: Vec::new(),
             metrics: Vec::new(),
             drain: config.drain_timeout,
+            anew: watch::Sender::new(()),
         };
         let mut refused = Vec::new();
         for broker in &config.brokers {
@@ -103,6 +106,7 @@ impl Connector {
                 metrics: Arc::clone(&metrics),
                 number,
                 user,
+                anew: self.anew.clone(),
             });
         }
         self.metrics.push(((*broker.name).into(), metrics));
@@ -112,6 +116,12 @@ impl Connector {
     #[must_use]
     pub fn metrics(&self) -> Vec<(Arc<str>, Arc<BrokerMetrics>)> {
         self.metrics.clone()
+    }
+
+    /// What drops every connection and dials anew, also for a route that stopped because somebody took its link over.
+    pub fn reconnect(&self) -> impl Fn() + Send + Sync + use<> {
+        let anew = self.anew.clone();
+        move || anew.send_replace(())
     }
 
     /// Keeps every route connected until `stop`, then settles what is on its way and says goodbye.

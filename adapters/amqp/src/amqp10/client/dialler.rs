@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::{Backoff, Reach};
@@ -33,6 +34,8 @@ pub(super) struct Dialler {
     /// Its place in the broker's status.
     pub(super) number: usize,
     pub(super) user: User,
+    /// Says that an operator wants another connection.
+    pub(super) anew: watch::Sender<()>,
 }
 
 impl Dialler {
@@ -45,7 +48,7 @@ impl Dialler {
         loop {
             let addr = &self.broker.addrs[at % self.broker.addrs.len()];
             debug!(%addr, "dialling");
-            let opened = Wire::open(&self.broker, addr);
+            let opened = Wire::open(&self.broker, addr, self.anew.subscribe());
             let wait = match stop.run_until_cancelled(opened).await {
                 None => break,
                 Some(Ok(wire)) => {
@@ -64,7 +67,9 @@ impl Dialler {
                     self.away(&over, &mut backoff)
                 }
             };
-            if stop.run_until_cancelled(sleep(wait)).await.is_none() {
+            let mut anew = self.anew.subscribe();
+            let waited = timeout(wait, anew.changed());
+            if stop.run_until_cancelled(waited).await.is_none() {
                 break;
             }
         }
@@ -85,6 +90,7 @@ impl Dialler {
         let opened = Instant::now();
         self.metrics.connects.add(1);
         self.is_here();
+        let mut anew = self.anew.subscribe();
         let served = match &mut self.user {
             User::Reader(reader) => reader.serve(&mut wire, stop, drain).await,
             User::Writer(writer) => writer.serve(&mut wire, stop, drain).await,
@@ -103,8 +109,8 @@ impl Dialler {
         match served {
             Ok(Served::Stopped) => None,
             Ok(Served::Halted) => {
-                stop.cancelled().await;
-                None
+                let asked = stop.run_until_cancelled(anew.changed()).await;
+                asked.map(|_| (opened, Fault::Lost))
             }
             Err(fault) => Some((opened, fault)),
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
@@ -90,11 +91,17 @@ pub(crate) struct Wire {
     /// Our session; answers to requesters have one of their own.
     session: u16,
     attach_timeout: Duration,
+    /// Changes when an operator wants another connection.
+    anew: watch::Receiver<()>,
 }
 
 impl Wire {
     /// Dials, logs in, opens, and begins a session.
-    pub(crate) async fn open(broker: &Broker, addr: &BrokerAddr) -> Result<Self, NotOpen> {
+    pub(crate) async fn open(
+        broker: &Broker,
+        addr: &BrokerAddr,
+        anew: watch::Receiver<()>,
+    ) -> Result<Self, NotOpen> {
         let opened = async {
             let calling = calling(broker, addr)?;
             let stream = dial(addr, &broker.tls).await.map_err(NotOpen::Dial)?;
@@ -117,6 +124,7 @@ impl Wire {
                 unflushed: false,
                 session: 0,
                 attach_timeout: broker.attach_timeout,
+                anew,
             };
             while !matches!(
                 wire.next().await.map_err(NotOpen::Refused)?,
@@ -232,6 +240,7 @@ impl Wire {
         self.input.make_room();
         tokio::select! {
             biased;
+            Ok(()) = self.anew.changed() => return Err(Fault::Lost),
             written = put(&mut self.write, self.machine.output()), if waits > 0 || self.unflushed => {
                 match written {
                     Ok(1..) => {
