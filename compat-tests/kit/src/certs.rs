@@ -62,7 +62,16 @@ impl TestCa {
             names,
             names.first().copied().unwrap_or("server"),
             ExtendedKeyUsagePurpose::ServerAuth,
+            false,
         )
+    }
+
+    /// A server certificate for this name whose time is over.
+    ///
+    /// # Errors
+    /// When the name is none, or no key can be made.
+    pub fn expired_server(&self, name: &str) -> Result<TestCert, rcgen::Error> {
+        self.issue(&[name], name, ExtendedKeyUsagePurpose::ServerAuth, true)
     }
 
     /// A client certificate with this common name.
@@ -70,7 +79,7 @@ impl TestCa {
     /// # Errors
     /// When the name cannot stand in a certificate.
     pub fn client(&self, name: &str) -> Result<TestCert, rcgen::Error> {
-        self.issue(&[], name, ExtendedKeyUsagePurpose::ClientAuth)
+        self.issue(&[], name, ExtendedKeyUsagePurpose::ClientAuth, false)
     }
 
     /// The authority's certificate.
@@ -100,11 +109,15 @@ impl TestCa {
         names: &[&str],
         common: &str,
         usage: ExtendedKeyUsagePurpose,
+        is_expired: bool,
     ) -> Result<TestCert, rcgen::Error> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, common);
         params.extended_key_usages = vec![usage];
+        if is_expired {
+            params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+        }
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, BrokerState, BrokerTls, Ended, Mechanism, Secret};
 use weida_bridge::{MemoryFabric, Outcome};
-use weida_testkit::{FreePort, TestCa, eventually};
+use weida_testkit::{FreePort, Process, Ready, TestCa, eventually};
 
 use crate::rabbit::Rabbit;
 use crate::world::{PATIENCE, World, broker, envelope, sink};
@@ -70,13 +70,44 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     wrong_password.password = Secret::value("wrong");
     let mut unanchored = secured();
     unanchored.tls = BrokerTls::default();
-    for (refused, why) in [
-        (stranger, Ended::Tls),
-        (wrong_name, Ended::Tls),
-        (unanchored, Ended::Tls),
-        (wrong_password, Ended::Refused),
+    for (refused, why, words) in [
+        (stranger, Ended::Tls, "not trusted"),
+        (wrong_name, Ended::Tls, "another name"),
+        (unanchored, Ended::Tls, ""),
+        (wrong_password, Ended::Refused, "refuses our login"),
     ] {
-        is_refused(refused, why).await;
+        is_refused(refused, why, words).await;
+    }
+}
+
+/// No word of AMQP is said here, so OpenSSL stands in for a broker that would have to start twice more. [amqp 21 A-14]
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() {
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
+    for (certificate, version, words) in [
+        (ca.expired_server("localhost"), "-tls1_3", "has expired"),
+        (
+            ca.server(&["localhost"]),
+            "-tls1_1",
+            "neither TLS 1.2 nor 1.3",
+        ),
+    ] {
+        let (certificate, key) = certificate
+            .unwrap()
+            .write_to(folder.path(), "server")
+            .unwrap();
+        let at = FreePort::take().unwrap().release().unwrap();
+        let server = Process::builder("openssl")
+            .args(["s_server", "-www", version, "-cipher", "DEFAULT@SECLEVEL=0"])
+            .args(["-accept", &at.to_string(), "-cert"])
+            .arg(certificate)
+            .arg("-key")
+            .arg(key);
+        let _server = server.ready(Ready::Port(at)).spawn().await.unwrap();
+        let mut secured = broker(&format!("amqps://localhost:{}", at.port()));
+        secured.tls.ca_file = Some(ca.write_to(folder.path()).unwrap());
+        is_refused(secured, Ended::Tls, words).await;
     }
 }
 
@@ -87,9 +118,16 @@ fn other_anchor(folder: &Path) -> PathBuf {
 }
 
 /// The broker is not used, for this reason.
-async fn is_refused(broker: Broker, why: Ended) {
+async fn is_refused(broker: Broker, why: Ended, words: &str) {
     let world = World::begin(broker, MemoryFabric::new(), Vec::new(), Vec::new());
-    let refused = || world.metrics.ended(why).get() > 0;
+    let says = || {
+        world
+            .metrics
+            .status()
+            .reason
+            .is_some_and(|it| it.contains(words))
+    };
+    let refused = || world.metrics.ended(why).get() > 0 && says();
     let state = || (why, world.metrics.status());
     assert!(eventually(refused, PATIENCE).await, "{:?}", state());
     assert_eq!(world.metrics.connects.get(), 0, "{why:?}");

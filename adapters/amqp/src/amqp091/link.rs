@@ -251,7 +251,7 @@ pub(crate) fn not_opened(error: &OpenError) -> Over {
         OpenError::Secret(_) => {
             Over::new(Ended::Refused, "our password for the broker cannot be read").broken()
         }
-        OpenError::Tls(_) => Over::new(Ended::Tls, "the TLS handshake with the broker fails"),
+        OpenError::Tls(error) => Over::new(Ended::Tls, not_secured(error)),
         OpenError::Refused(fault) => match fault.code() {
             Some(403) => Over::new(Ended::Refused, "the broker refuses our login").broken(),
             Some(530 | 402) => {
@@ -263,6 +263,26 @@ pub(crate) fn not_opened(error: &OpenError) -> Over {
     Over {
         said: source.map(Into::into),
         ..over
+    }
+}
+
+/// Each of these is mended elsewhere. [amqp 21 A-14]
+fn not_secured(error: &std::io::Error) -> &'static str {
+    use rustls::{AlertDescription, CertificateError, Error};
+    match error.get_ref().and_then(|it| it.downcast_ref()) {
+        Some(Error::InvalidCertificate(why)) => match why {
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+                "the broker's certificate has expired"
+            }
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+                "the broker's certificate is for another name"
+            }
+            _ => "the broker's certificate is not trusted",
+        },
+        Some(
+            Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion),
+        ) => "the broker speaks neither TLS 1.2 nor 1.3 as we do",
+        _ => "the TLS handshake with the broker fails",
     }
 }
 
