@@ -477,7 +477,7 @@ impl ListenerConfig {
             "max_message_bytes",
             self.max_message_bytes as u64,
             1,
-            256 << 20,
+            1 << 30,
         );
         range(
             "amqp.max_frame_bytes",

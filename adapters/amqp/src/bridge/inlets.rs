@@ -3,6 +3,8 @@
 //! A message waits in the lane of its link until the route is ready. The lanes are independent, and what waits holds its place
 //! in the link's credit: that is the back-pressure, and only for this link.
 
+mod pipes;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -15,6 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tower_service::Service;
+use weida_bridge::body::Streaming;
 use weida_bridge::fabric::RouteFuture;
 use weida_bridge::{
     Backoff, Captures, DeliveryClass, DropCause, Envelope, Fabric, FabricError, Ledger, NoAnswer,
@@ -22,6 +25,7 @@ use weida_bridge::{
 };
 use weida_core::Topic;
 
+use self::pipes::{Pipes, Streamed};
 use super::message::{Crossing, asks, of_error, of_reply};
 use super::names::AMQP;
 use super::patience::Patience;
@@ -43,6 +47,8 @@ pub(crate) struct Inlet {
     pub(crate) config: IngressRoute,
     service: RouteService,
     ledger: Arc<Ledger>,
+    /// Large bodies need not be held whole.
+    pub(crate) streaming: Option<Streaming>,
 }
 
 impl Inlet {
@@ -52,6 +58,7 @@ impl Inlet {
         Ok(Self {
             service: fabric.ingress(id)?,
             ledger: fabric.ledger(id)?,
+            streaming: fabric.streaming(id),
             config,
         })
     }
@@ -128,6 +135,7 @@ pub(crate) struct Inlets {
     flights: FuturesUnordered<Flight>,
     settled: VecDeque<Settled>,
     held_bytes: usize,
+    pipes: Pipes,
     /// A lane waits for a time that nobody was told yet.
     paused: bool,
 }
@@ -171,6 +179,8 @@ impl Lane {
 #[derive(Debug)]
 struct Held {
     delivery: Delivery,
+    /// Its body, where the delivery has only what stands in front of that.
+    streamed: Option<Streamed>,
     since: Instant,
     /// Cancelled when its sender has it back.
     abandoned: CancellationToken,
@@ -210,6 +220,7 @@ impl Inlets {
             flights: FuturesUnordered::new(),
             settled: VecDeque::new(),
             held_bytes: 0,
+            pipes: Pipes::default(),
             paused: false,
         }
     }
@@ -221,6 +232,7 @@ impl Inlets {
 
     /// The link is gone: what was not tried is its sender's again, unless that has settled it; what is on its way ends without it.
     pub(crate) fn detach(&mut self, link: LinkId) {
+        self.pipes.close(link);
         let places = self.lanes.range((link, 0)..=(link, usize::MAX));
         let places: Vec<Place> = places.map(|(place, _)| *place).collect();
         for place in places {
@@ -256,7 +268,7 @@ impl Inlets {
 
     /// A message came.
     pub(crate) fn offer(&mut self, link: LinkId, delivery: Delivery, now: Instant) {
-        self.park((link, 0), delivery, now);
+        self.park((link, 0), delivery, None, now);
     }
 
     /// A message came for this route, on a link that brings messages for several; the number tells them apart.
@@ -269,14 +281,15 @@ impl Inlets {
     ) {
         let place = (link, number);
         self.lanes.entry(place).or_insert_with(|| Lane::new(inlet));
-        self.park(place, delivery, now);
+        self.park(place, delivery, None, now);
     }
 
-    fn park(&mut self, place: Place, delivery: Delivery, now: Instant) {
+    fn park(&mut self, place: Place, delivery: Delivery, streamed: Option<Streamed>, now: Instant) {
         if let Some(lane) = self.lanes.get_mut(&place) {
             self.held_bytes += delivery.message.len();
             lane.parked.push_back(Held {
                 delivery,
+                streamed,
                 since: now,
                 abandoned: self.patience.of(now),
             });
@@ -284,8 +297,8 @@ impl Inlets {
     }
 
     /// Bytes of messages without an outcome.
-    pub(crate) const fn held_bytes(&self) -> usize {
-        self.held_bytes
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes + self.pipes.bytes()
     }
 
     /// How many messages have no end yet.
@@ -332,8 +345,8 @@ impl Inlets {
         }
     }
 
-    /// The next message whose end is known; nothing when [`next_deadline`](Self::next_deadline) is another one meanwhile. `Pending`
-    /// also when nothing is awaited.
+    /// The next message whose end is known; nothing when [`next_deadline`](Self::next_deadline) is another one meanwhile, or less
+    /// is held. `Pending` also when nothing is awaited.
     pub(crate) fn poll_settled(&mut self, cx: &mut Context<'_>) -> Poll<Option<Settled>> {
         loop {
             while self.settled.is_empty()
@@ -344,7 +357,7 @@ impl Inlets {
             if let Some(settled) = self.settled.pop_front() {
                 return Poll::Ready(Some(settled));
             }
-            if std::mem::take(&mut self.paused) {
+            if std::mem::take(&mut self.paused) || self.pipes.fell(cx) {
                 return Poll::Ready(None);
             }
             if !self.advance(cx) {
@@ -394,6 +407,9 @@ impl Inlets {
                         continue;
                     }
                 };
+                if let Some(streamed) = &held.streamed {
+                    streamed.fill(&mut envelope);
+                }
                 if !held.delivery.settled {
                     envelope.abandoned = Some(held.abandoned.clone());
                 }
@@ -450,6 +466,10 @@ impl Inlets {
         let is_late = held.abandoned.is_cancelled() && matches!(result, Ok(Outcome::Expired));
         let state = match verdict {
             Verdict::Done if is_late => DeliveryState::Released,
+            // Too slow this time, which says nothing about the message.
+            Verdict::Poison(DropCause::Expired) if held.streamed.is_some() => {
+                DeliveryState::Released
+            }
             Verdict::Done => DeliveryState::Accepted,
             // Nothing is kept for a client that can keep it itself. [reconciled R15]
             Verdict::Kept(cause) | Verdict::Poison(cause) => rejected(cause),

@@ -22,7 +22,7 @@ const DURABLE: &str = "amqp.durable";
 const PRIORITY: &str = "amqp.priority";
 const GROUP_ID: &str = "amqp.group-id";
 /// What a body that is no plain octets is called.
-const ENCODED: &str = "application/vnd.amqp.value";
+pub(super) const ENCODED: &str = "application/vnd.amqp.value";
 
 /// What of a client's message crosses a route beside its name.
 pub(super) struct Crossing<'a> {

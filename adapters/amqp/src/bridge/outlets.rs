@@ -17,6 +17,7 @@ use futures_util::Stream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::body::{Body, Length};
 use weida_bridge::{
     AckOn, Captures, Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, NameError,
     Outcome, Pattern, Reach, Refusal, WEIDA,
@@ -27,7 +28,7 @@ use super::message::of_envelope;
 use super::names::AMQP;
 use super::owed::{Owed, Said};
 use crate::amqp10::ListenerMetrics;
-use crate::amqp10::codec::{Message, Value};
+use crate::amqp10::codec::{Message, Value, encode_data_head};
 use crate::amqp10::config::{EgressRoute, HELD_BYTES};
 
 /// First and longest wait of a message that comes back again and again.
@@ -270,6 +271,8 @@ impl Outflow {
             Said::Accepted => return self.end(owed, Outcome::Accepted),
             Said::Rejected => return self.end(owed, Outcome::Refused(Refusal::Rejected)),
             Said::Unsent => {}
+            // Its body went to this client, and only its source has it for another one.
+            _ if owed.envelope.body.is_some() => return self.end(owed, Outcome::Indeterminate),
             Said::Released => owed.returns += 1,
             Said::Failed => (owed.failed, owed.returns) = (owed.failed + 1, owed.returns + 1),
             Said::Elsewhere { failed } => {
@@ -319,6 +322,27 @@ impl Outflow {
     /// The bytes of a message, or what became of it at once.
     pub(crate) fn encode(&self, owed: &Owed, now: Instant) -> Result<Bytes, Outcome> {
         self.spell(&owed.envelope, owed.failed, now)
+    }
+
+    /// The bytes in front of a body that is still coming, and how many the whole message has.
+    pub(crate) fn encode_head(
+        &self,
+        owed: &Owed,
+        body: &Body,
+        now: Instant,
+    ) -> Result<(Bytes, usize), Outcome> {
+        // Many clients read only one data section, and that begins with its length.
+        let Length::Exactly(bytes) = body.length() else {
+            return Err(Outcome::Refused(Refusal::Unsupported));
+        };
+        let length = u32::try_from(bytes).map_err(|_| Outcome::Refused(Refusal::TooLarge))?;
+        let mut message = self.message(&owed.envelope, owed.failed, now)?;
+        message.body.clear();
+        let mut head = BytesMut::new();
+        message.encode(&mut head);
+        encode_data_head(length, &mut head);
+        let all = head.len() + bytes;
+        Ok((head.freeze(), all))
     }
 
     /// The bytes of a request, with where its answer goes and under which name.

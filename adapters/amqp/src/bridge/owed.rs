@@ -126,7 +126,7 @@ impl Owed {
     }
 
     /// Whether nobody waits for its outcome any more.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         match &self.holder {
             Holder::Route(settle) => settle.is_abandoned(),
             Holder::Store(_) | Holder::Answer(..) => false,

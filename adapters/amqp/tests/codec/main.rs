@@ -10,4 +10,5 @@ mod bad_input;
 mod differential;
 mod generators;
 mod props;
+mod unpack;
 mod vectors;

@@ -266,3 +266,42 @@ fn reader(rcv_settle_mode: ReceiverSettleMode, unsettled: Option<Value>) -> Atta
         ..Attach::new("r", 0, Role::Receiver)
     }
 }
+
+/// All the credit that there is costs nothing, and the client is heard on. [amqp 20 B-26]
+#[tokio::test]
+async fn amqp_20_26_credit_beyond_measure_holds_up_nothing() {
+    let fabric = MemoryFabric::new();
+    let _out = fabric.add_egress("out", 8);
+    fabric.add_ingress("in", Outcome::Receipt);
+    let routes = [("out", Pattern::Pull), ("in", Pattern::Push)];
+    let world = World::start(fabric, config(&routes)).await;
+    let mut client = Client::connect(world.addr).await;
+    client.receiver(0, "out", u32::MAX).await.unwrap();
+    client.sender(1, "in").await.unwrap();
+    let id = client.send(1, &crate::client::message("a", "1")).await;
+    assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
+    world.stop().await;
+}
+
+/// However many links read an address, weida sees the one subscription of its route. [weida S17-35]
+#[tokio::test]
+async fn amqp_s17_35_three_hundred_links_share_one_subscription() {
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let world = World::start(fabric, config(&[("out", Pattern::Subscribe)])).await;
+    let mut clients = Vec::new();
+    for _ in 0..5 {
+        let mut client = Client::connect(world.addr).await;
+        for handle in 0..60 {
+            client.receiver(handle, "out", 1).await.unwrap();
+        }
+        clients.push(client);
+    }
+    let settled = out.push(envelope("1")).await.unwrap();
+    let all = Outcome::Fanned {
+        copies: 300,
+        dropped: 0,
+    };
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), all);
+    world.stop().await;
+}

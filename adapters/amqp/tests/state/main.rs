@@ -11,4 +11,5 @@ mod credit;
 mod dial;
 mod kit;
 mod login;
+mod parts;
 mod windows;

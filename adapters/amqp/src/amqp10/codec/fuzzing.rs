@@ -2,7 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Decoded, FrameKind, Message, Performative, SaslFrame, decode_frame};
+use super::{
+    Decoded, FrameKind, Message, Performative, SaslFrame, Section, Unpacker, decode_frame,
+};
 
 const LARGEST: usize = 65_536;
 
@@ -32,9 +34,17 @@ pub fn amqp10_frames(data: &[u8]) {
 
 /// Any bytes as a message. What decodes is written and decodes to the same again.
 pub fn amqp10_message(data: &[u8]) {
+    let streamed = unpacked(data, LARGEST);
+    assert_eq!(unpacked(data, 1), streamed, "frames may end anywhere");
     let Ok(message) = Message::decode(&Bytes::copy_from_slice(data)) else {
         return;
     };
+    if let Some(streamed) = streamed {
+        let whole = message.body.iter().flat_map(|section| match section {
+            Section::Data(bytes) | Section::Value(_, bytes) | Section::Sequence(bytes) => bytes,
+        });
+        assert!(whole.eq(&streamed), "the same payload, whole or in parts");
+    }
     let mut written = BytesMut::new();
     message.encode(&mut written);
     let again = Message::decode(&written.clone().freeze()).expect("what was written is read");
@@ -42,4 +52,15 @@ pub fn amqp10_message(data: &[u8]) {
     again.encode(&mut wire);
     // Octets and not values: there are numbers that equal nothing.
     assert_eq!(wire, written, "the same comes out again");
+}
+
+/// The payload of a message whose body comes in parts of this size.
+fn unpacked(data: &[u8], part_bytes: usize) -> Option<BytesMut> {
+    let mut body = Bytes::copy_from_slice(data);
+    let (mut unpacker, _head) = Unpacker::begin(&mut body, false).ok()?;
+    let mut payload = BytesMut::new();
+    for part in body.chunks(part_bytes) {
+        unpacker.unpack(body.slice_ref(part), &mut payload).ok()?;
+    }
+    unpacker.is_whole().then_some(payload)
 }

@@ -14,6 +14,7 @@
 //! | `outcome` | what became of a delivery |
 //! | `sasl` | the frames before a connection |
 //! | `message` | sections of a message |
+//! | `unpack` | the body of a message that is still coming |
 //! | `error` | conditions, and what was wrong with bytes |
 //!
 //! Why it is our own and not a library's is told in `docs/decisions/0042-amqp10-engine.md`.
@@ -38,6 +39,7 @@ mod sasl;
 mod session;
 mod terminus;
 mod transfer;
+mod unpack;
 mod value;
 mod writer;
 
@@ -52,4 +54,5 @@ pub use sasl::{SaslCode, SaslFrame};
 pub use session::{Begin, End, Flow};
 pub use terminus::{Expiry, Source, Target};
 pub use transfer::{Disposition, Transfer};
+pub use unpack::{Unpacker, encode_data_head};
 pub use value::Value;

@@ -95,23 +95,31 @@ impl<'a> Reader<'a> {
                     left = left.saturating_add(1);
                     continue;
                 }
-                0x40..=0x4f => 0,
-                0x50..=0x5f => 1,
-                0x60..=0x6f => 2,
-                0x70..=0x7f => 4,
-                0x80..=0x8f => 8,
-                0x90..=0x9f => 16,
-                0xa0..=0xaf | 0xc0..=0xcf | 0xe0..=0xef => self.size(false, what)?,
-                0xb0..=0xbf | 0xd0..=0xdf | 0xf0..=0xff => self.size(true, what)?,
-                _ => {
-                    let wanted = "value";
-                    return Err(DecodeError::Constructor { got, wanted });
-                }
+                _ => self.width(got)?,
             };
             self.take(size, what)?;
             left = left.saturating_sub(1);
         }
         Ok(())
+    }
+
+    /// How many bytes a value of this format has, behind its size if it has one.
+    pub(super) fn width(&mut self, got: u8) -> Result<usize, DecodeError> {
+        let what = "a value";
+        Ok(match got {
+            0x40..=0x4f => 0,
+            0x50..=0x5f => 1,
+            0x60..=0x6f => 2,
+            0x70..=0x7f => 4,
+            0x80..=0x8f => 8,
+            0x90..=0x9f => 16,
+            0xa0..=0xaf | 0xc0..=0xcf | 0xe0..=0xef => self.size(false, what)?,
+            0xb0..=0xbf | 0xd0..=0xdf | 0xf0..=0xff => self.size(true, what)?,
+            _ => {
+                let wanted = "value";
+                return Err(DecodeError::Constructor { got, wanted });
+            }
+        })
     }
 
     /// A size in one or four bytes, as the format code says.

@@ -24,7 +24,7 @@ use super::attach::{Granted, No, judge};
 use super::gate::Place;
 use super::input::Input;
 use super::kept::Earlier;
-use super::links::Outs;
+use super::links::{Outs, Sends};
 use super::listener::Host;
 use super::login;
 use super::opening::{Answer, Openings};
@@ -154,9 +154,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 // What is there now goes first; only then is the rest of the credit given up.
                 let next = match stopping {
                     // Not told "later" because of what this task did before.
-                    None => {
-                        unconstrained(poll_fn(|cx| self.outs.poll_next(false, cx))).now_or_never()
-                    }
+                    None => unconstrained(poll_fn(|cx| self.outs.poll_next(Sends::Anything, cx)))
+                        .now_or_never(),
                     Some(_) => None,
                 };
                 match next {
@@ -174,8 +173,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 && self.input.bytes.len() < CHUNK.max(self.host.config.max_frame_bytes as usize)
                 && self.held_bytes() < HELD_BYTES
                 && !self.connection.is_over();
-            let stops = stopping.is_some() || waits >= OUT_BYTES;
-            let sends = !stops || self.outs.is_writing();
+            let sends = match stopping {
+                _ if waits >= OUT_BYTES => Sends::Nothing,
+                Some(_) => Sends::Begun,
+                None => Sends::Anything,
+            };
             self.input.make_room();
             tokio::select! {
                 biased;
@@ -212,10 +214,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     Some(answer) => self.opened(answer),
                     None => self.give_over(),
                 },
-                next = poll_fn(|cx| self.outs.poll_next(stops, cx)), if sends => {
+                next = poll_fn(|cx| self.outs.poll_next(sends, cx)) => {
                     self.outs.send(next, &mut self.connection, &self.host);
                     while self.connection.output().len() < OUT_BYTES
-                        && let Some(next) = poll_fn(|cx| self.outs.poll_next(stops, cx)).now_or_never()
+                        && let Some(next) = poll_fn(|cx| self.outs.poll_next(sends, cx)).now_or_never()
                     {
                         self.outs.send(next, &mut self.connection, &self.host);
                     }
@@ -440,6 +442,16 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     inlets.offer(link, delivery, Instant::now());
                 }
             }
+            Event::Grown(link) => {
+                if let Some(inlets) = self.inlets.as_mut().filter(|_| !self.stops) {
+                    inlets.grown(link, &mut self.connection, Instant::now());
+                }
+            }
+            Event::Part(link, part) => {
+                if let Some(inlets) = &mut self.inlets {
+                    inlets.part(link, part);
+                }
+            }
             // Looked at before every wait. And sessions are the clients' own here.
             Event::Credit(_) | Event::Left => {}
             Event::Settled(link, id, state) => {
@@ -496,6 +508,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     inlets.attach(link, &inlet);
                 }
                 self.connection.accept(link, accepted);
+                if let Some(streaming) = &inlet.streaming {
+                    self.connection.watch_above(link, streaming.above_bytes());
+                }
             }
             Granted::Answers(accepted) => {
                 self.others.insert(link, Brings::Answers);

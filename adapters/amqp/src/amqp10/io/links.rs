@@ -1,5 +1,7 @@
 //! What goes out on the links of one client. [amqp 5.3]
 
+mod streams;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -11,6 +13,7 @@ use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
 use weida_bridge::{BoxFuture, Envelope, Outcome, Refusal};
 
+use self::streams::{Steps, Streams};
 use super::kept::{Earlier, Kept, Ready, Unsettled, Written};
 use super::listener::Host;
 use super::opening::Opened;
@@ -21,6 +24,22 @@ use crate::bridge::{Budget, Copies, Outflow, Owed, Questions, Said};
 
 /// Answers that wait for credit on one link.
 const MAX_REPLIES: usize = 1024;
+
+/// What becomes of a message whose route asks for no outcome.
+const SENT: Outcome = Outcome::Fanned {
+    copies: 1,
+    dropped: 0,
+};
+
+/// What may go out now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sends {
+    /// Too much waits for the socket.
+    Nothing,
+    /// We stop: the rest of messages that are begun.
+    Begun,
+    Anything,
+}
 
 /// Where the messages of a link come from.
 enum Feed {
@@ -53,6 +72,7 @@ pub(super) struct Outs {
     leaving: Vec<(Box<Kept>, bool)>,
     /// Number of the next link that is kept.
     next: u64,
+    streams: Streams,
 }
 
 struct Out {
@@ -90,6 +110,8 @@ pub(super) enum Next {
     Kept(LinkId),
     Copied(LinkId, Arc<Outflow>, Arc<Envelope>),
     Reply(LinkId, Bytes),
+    /// More of messages that are begun.
+    Steps(Steps),
     /// Nothing yet: a message came from the disk.
     Written(Box<Written>),
 }
@@ -108,6 +130,7 @@ impl Outs {
             writes: FuturesOrdered::new(),
             leaving: Vec::new(),
             next: 0,
+            streams: Streams::default(),
         }
     }
 
@@ -173,6 +196,7 @@ impl Outs {
         let Some(out) = self.links.remove(&link) else {
             return;
         };
+        self.streams.detach(link);
         let waits = matches!(out.feed, Feed::Keep(_)) && !ended;
         let gone: Vec<_> = self
             .owed
@@ -236,6 +260,11 @@ impl Outs {
 
     /// Asks the connection which links take a message now.
     pub(super) fn refresh(&mut self, connection: &Connection) {
+        self.streams.refresh(connection);
+        self.look(connection);
+    }
+
+    fn look(&mut self, connection: &Connection) {
         let has_room = self.owed_bytes < HELD_BYTES;
         for (link, out) in &mut self.links {
             out.look(*link, connection, has_room);
@@ -256,17 +285,18 @@ impl Outs {
         true
     }
 
-    /// Whether messages are on their way to the disk.
-    pub(super) fn is_writing(&self) -> bool {
-        !self.writes.is_empty()
-    }
-
-    /// The next message for a link that takes one, unless we `stop`. `Pending` also when there is no such link.
-    pub(super) fn poll_next(&mut self, stops: bool, cx: &mut Context<'_>) -> Poll<Next> {
+    /// The next message, or part of one, for a link that takes it. `Pending` also when there is no such link.
+    pub(super) fn poll_next(&mut self, sends: Sends, cx: &mut Context<'_>) -> Poll<Next> {
         if let Poll::Ready(Some(written)) = self.writes.poll_next_unpin(cx) {
             return Poll::Ready(Next::Written(Box::new(written)));
         }
-        if stops {
+        // Before new messages, whose stream may never end. One step of each leaves them their turn.
+        if sends != Sends::Nothing
+            && let Some(steps) = self.streams.poll(cx)
+        {
+            return Poll::Ready(Next::Steps(steps));
+        }
+        if sends != Sends::Anything {
             return Poll::Pending;
         }
         for (link, out) in &mut self.links {
@@ -309,6 +339,7 @@ impl Outs {
     pub(super) fn send(&mut self, next: Next, connection: &mut Connection, host: &Host) {
         let now = Instant::now();
         let link = match next {
+            Next::Steps(steps) => return self.step(steps, connection, host),
             Next::Written(written) => {
                 let link = written.link;
                 if let Some(error) = self.written(*written, host) {
@@ -338,6 +369,10 @@ impl Outs {
             }
             Next::Moved(link, outlet, owed) => {
                 match self.links.get_mut(&link).map(|out| &mut out.feed) {
+                    // What is not whole can't be written down.
+                    Some(Feed::Keep(_)) if owed.envelope.body.is_some() => {
+                        outlet.end(*owed, Outcome::Refused(Refusal::TooLarge));
+                    }
                     Some(Feed::Keep(kept)) => {
                         self.owed_bytes += owed.bytes();
                         self.writes.push_back(kept.write(link, *owed));
@@ -361,6 +396,9 @@ impl Outs {
         connection: &mut Connection,
         host: &Host,
     ) {
+        if let Some(body) = owed.envelope.body.clone() {
+            return self.begin_stream(link, (outlet, owed, &body), connection, host);
+        }
         let on_sent = outlet.on_sent();
         let mut owed = owed;
         let name = owed.asks().then(Questions::name);
@@ -380,11 +418,7 @@ impl Outs {
                 Some(id) => {
                     host.metrics.sent.add(1);
                     if on_sent {
-                        let sent = Outcome::Fanned {
-                            copies: 1,
-                            dropped: 0,
-                        };
-                        outlet.end(owed, sent);
+                        outlet.end(owed, SENT);
                     } else {
                         if let Some(name) = name {
                             let most = host.config.max_message_bytes;
@@ -490,6 +524,7 @@ impl Outs {
 
     /// A client says what became of a message.
     pub(super) fn settled(&mut self, link: LinkId, id: u32, said: Said, host: &Host) {
+        self.streams.settled(link, id, said);
         if let Some((outlet, owed)) = self.take_owed((link, id)) {
             outlet.settled(owed, said, self.client, &host.metrics);
         }
@@ -504,7 +539,7 @@ impl Outs {
     /// How many messages wait for their outcome, or for the disk; those that are there can wait.
     pub(super) fn unsettled(&self) -> usize {
         let owed = self.owed.values().filter(|(_, owed)| !owed.is_kept());
-        owed.count() + self.writes.len()
+        owed.count() + self.writes.len() + self.streams.len()
     }
 
     /// Whether a client wants to know when there is nothing more. What is being written goes first.

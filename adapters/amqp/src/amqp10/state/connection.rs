@@ -4,6 +4,7 @@ mod deliveries;
 mod dial;
 mod links;
 mod login;
+mod parts;
 
 pub use dial::Calling;
 
@@ -14,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use self::dial::Dialled;
-use super::link::{Delivery, Link};
+use super::link::{Delivery, Link, Part};
 use super::session::Session;
 use super::terms::Terms;
 use crate::amqp10::codec::{
@@ -52,6 +53,11 @@ pub enum Event {
     Attached(LinkId, Box<Attach>),
     /// It sent a message; answered by [`Connection::settle`].
     Delivered(LinkId, Delivery),
+    /// A message that it is sending is larger than is [watched for](Connection::watch_above). It is held until it is whole, unless
+    /// this is answered by [`Connection::take_beginning`].
+    Grown(LinkId),
+    /// It sent more of a message whose beginning was taken.
+    Part(LinkId, Part),
     /// It takes more messages, or wants to know that there are none.
     Credit(LinkId),
     /// It says what became of one of our messages; nothing where it only forgot it.

@@ -22,6 +22,35 @@ pub struct Delivery {
     pub message: Bytes,
 }
 
+/// A part of a message that is never held whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Part {
+    /// The next bytes of its sections.
+    pub bytes: Bytes,
+    /// What follows.
+    pub then: Then,
+}
+
+impl Part {
+    /// One that only says what follows.
+    #[must_use]
+    pub const fn empty(then: Then) -> Self {
+        let bytes = Bytes::new();
+        Self { bytes, then }
+    }
+}
+
+/// What follows a part of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Then {
+    /// Another one.
+    More,
+    /// Nothing: it is whole.
+    End,
+    /// Nothing: its sender gives it up, and what there was is no message.
+    Abort,
+}
+
 /// The name of a delivery that outlives its link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag {
@@ -82,6 +111,10 @@ pub(super) struct Incoming {
     max_message_bytes: usize,
     unsettled_only: bool,
     partial: Option<Partial>,
+    /// Somebody wants to know of a message that grows beyond this.
+    pub(super) watched_above: usize,
+    /// Of those that are held: their sender aborted or settled them after they were handed on.
+    forgotten: Vec<u32>,
 }
 
 /// A message of which more is to come.
@@ -91,6 +124,10 @@ struct Partial {
     settled: bool,
     format: u32,
     bytes: BytesMut,
+    /// Bytes that were handed on, where it is not held whole.
+    passed: Option<usize>,
+    /// What became of it, where that is known before its last frame.
+    outcome: Option<DeliveryState>,
 }
 
 /// What a frame of a message led to.
@@ -100,6 +137,10 @@ pub(super) enum Taken {
     Nothing,
     /// It is whole.
     Whole(Delivery),
+    /// More is to come, and it is larger now than is watched for.
+    Grown,
+    /// It is handed on in parts. With the last one comes its number and outcome, if that waited.
+    Part(Part, Option<(u32, DeliveryState)>),
 }
 
 /// Why a link cannot go on.
@@ -118,6 +159,8 @@ impl Incoming {
             max_message_bytes: accepted.max_message_bytes,
             unsettled_only: accepted.unsettled_only,
             partial: None,
+            watched_above: usize::MAX,
+            forgotten: Vec::new(),
         }
     }
 
@@ -138,7 +181,10 @@ impl Incoming {
             None => self.begin(transfer)?,
         };
         if transfer.aborted {
-            return Ok(Taken::Nothing);
+            return Ok(match partial.passed {
+                Some(_) => self.pass(partial, Part::empty(Then::Abort)),
+                None => Taken::Nothing,
+            });
         }
         // What is said last holds. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
@@ -146,14 +192,22 @@ impl Incoming {
             let why = "this link wants to hear of every outcome: send unsettled";
             return Err(Broken(Condition::NotAllowed, why));
         }
-        if partial.bytes.len().saturating_add(part.len()) > self.max_message_bytes {
+        let before = partial.passed.unwrap_or(partial.bytes.len());
+        let size = before.saturating_add(part.len());
+        if size > self.max_message_bytes {
             let why = "the message is larger than this link takes";
             return Err(Broken(Condition::MessageSizeExceeded, why));
         }
+        if let Some(passed) = &mut partial.passed {
+            *passed = size;
+            let then = if transfer.more { Then::More } else { Then::End };
+            return Ok(self.pass(partial, Part { bytes: part, then }));
+        }
         if transfer.more {
+            let grew = partial.format == 0 && (before..size).contains(&self.watched_above);
             partial.bytes.extend_from_slice(&part);
             self.partial = Some(partial);
-            return Ok(Taken::Nothing);
+            return Ok(if grew { Taken::Grown } else { Taken::Nothing });
         }
         let message = match partial.bytes.is_empty() {
             // The common case: one frame. A short one would keep everything that was read with it.
@@ -171,6 +225,42 @@ impl Incoming {
             format: partial.format,
             message,
         }))
+    }
+
+    fn pass(&mut self, partial: Partial, part: Part) -> Taken {
+        if part.then == Then::More {
+            self.partial = Some(partial);
+            return Taken::Part(part, None);
+        }
+        if partial.settled || part.then == Then::Abort {
+            self.forgotten.push(partial.id);
+        }
+        Taken::Part(part, partial.outcome.map(|state| (partial.id, state)))
+    }
+
+    /// Hands on what there is of a message, and from now on each frame of it.
+    pub(super) fn take_beginning(&mut self) -> Option<Delivery> {
+        let partial = self.partial.as_mut().filter(|it| it.passed.is_none())?;
+        partial.passed = Some(partial.bytes.len());
+        self.held += 1;
+        Some(Delivery {
+            id: partial.id,
+            settled: partial.settled,
+            format: partial.format,
+            message: std::mem::take(&mut partial.bytes).freeze(),
+        })
+    }
+
+    /// Where the outcome of a delivery waits that is still coming. Many clients can't hear of one that they have not finished.
+    pub(super) fn early_outcome(&mut self, id: u32) -> Option<&mut Option<DeliveryState>> {
+        let coming = self.partial.as_mut().filter(|it| it.id == id)?;
+        Some(&mut coming.outcome)
+    }
+
+    /// Whether its sender forgot a delivery since it was handed on. Asked once.
+    pub(super) fn take_forgotten(&mut self, id: u32) -> bool {
+        let at = self.forgotten.iter().position(|it| *it == id);
+        at.map(|at| self.forgotten.swap_remove(at)).is_some()
     }
 
     fn begin(&mut self, transfer: &Transfer) -> Result<Partial, Broken> {
@@ -193,6 +283,8 @@ impl Incoming {
             settled: false,
             format: transfer.message_format.unwrap_or(0),
             bytes: BytesMut::new(),
+            passed: None,
+            outcome: None,
         })
     }
 
@@ -249,6 +341,8 @@ pub(super) struct Sending {
     pub(super) settled: bool,
     pub(super) begun: bool,
     pub(super) rest: Bytes,
+    /// What follows that.
+    pub(super) then: Then,
     /// Nothing for one that goes with its link.
     pub(super) tag: Option<Tag>,
 }

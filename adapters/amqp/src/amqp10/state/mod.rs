@@ -14,5 +14,5 @@ mod session;
 mod terms;
 
 pub use connection::{Calling, Connection, Event, LinkId, Violation};
-pub use link::{Accepted, Delivery, Tag};
+pub use link::{Accepted, Delivery, Part, Tag, Then};
 pub use terms::Terms;

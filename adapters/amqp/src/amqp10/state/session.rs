@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
-use super::link::{Link, Outgoing, Sending, Tag};
+use super::link::{Link, Outgoing, Sending, Tag, Then};
 use super::terms::Terms;
 use crate::amqp10::codec::{Begin, DeliveryState, Disposition, Flow, Performative, Role, Transfer};
 
@@ -238,6 +238,7 @@ impl Session {
             settled,
             begun: false,
             rest: message,
+            then: Then::End,
             tag,
         });
         Some(id)
@@ -252,6 +253,7 @@ impl Session {
             };
             while let Some(message) = sending.front_mut()
                 && self.remote_window > 0
+                && !(message.rest.is_empty() && message.then == Then::More)
             {
                 let part = message.rest.split_to(room.min(message.rest.len()));
                 let first = !std::mem::replace(&mut message.begun, true);
@@ -265,9 +267,9 @@ impl Session {
                     }),
                     message_format: first.then_some(0),
                     settled: Some(message.settled),
-                    more: !message.rest.is_empty(),
+                    more: !message.rest.is_empty() || message.then == Then::More,
                     resume: first && tag.is_some_and(|it| it.resumed),
-                    aborted: false,
+                    aborted: message.then == Then::Abort,
                 };
                 let done = !transfer.more;
                 Performative::Transfer(transfer).encode(self.channel, &part, out);

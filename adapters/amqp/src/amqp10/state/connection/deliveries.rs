@@ -112,6 +112,13 @@ impl Connection {
                 }
             }
             Ok(Taken::Nothing) => {}
+            Ok(Taken::Grown) => self.events.push_back(Event::Grown(link)),
+            Ok(Taken::Part(part, outcome)) => {
+                self.events.push_back(Event::Part(link, part));
+                if let Some((id, state)) = outcome {
+                    self.settle_number(link, id, false, state);
+                }
+            }
             Ok(Taken::Whole(delivery)) => {
                 self.events.push_back(Event::Delivered(link, delivery));
             }
@@ -167,6 +174,10 @@ impl Connection {
 
     /// Says what became of a delivery, and gives its place free.
     pub fn settle(&mut self, link: LinkId, delivery: &Delivery, state: DeliveryState) {
+        self.settle_number(link, delivery.id, delivery.settled, state);
+    }
+
+    fn settle_number(&mut self, link: LinkId, id: u32, settled: bool, state: DeliveryState) {
         let Some(session) = self.sessions.get_mut(&link.channel) else {
             return;
         };
@@ -174,9 +185,13 @@ impl Connection {
         let Some(Link::In(incoming)) = session.links.get_mut(&link.handle) else {
             return;
         };
+        if let Some(outcome) = incoming.early_outcome(id) {
+            *outcome = Some(state);
+            return;
+        }
         let free = incoming.release();
-        if !delivery.settled {
-            session.settle(delivery.id, state, &mut self.out);
+        if !incoming.take_forgotten(id) && !settled {
+            session.settle(id, state, &mut self.out);
         }
         if free {
             let flow = session.link_flow(link.handle);

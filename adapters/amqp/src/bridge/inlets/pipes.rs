@@ -1,0 +1,231 @@
+//! Bodies of one client that go into their routes while they are still coming. [amqp 4]
+//!
+//! The loop of the connection writes and never waits. What no route has read counts as held, so that session windows stay closed: that is
+//! the bound of all pipes together.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::Stream;
+use futures_util::task::AtomicWaker;
+use tokio::time::Instant;
+use weida_bridge::body::{Body, Length};
+use weida_bridge::{DropCause, Envelope};
+
+use super::{Inlets, Settled, rejected};
+use crate::amqp10::codec::Unpacker;
+use crate::amqp10::state::{Connection, LinkId, Part, Then};
+use crate::bridge::message::ENCODED;
+
+/// A piece of this size grows no more. Buffers that grow to a MiB leave the allocator with many times that.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// The bodies that are coming, at most one on a link.
+#[derive(Default)]
+pub(super) struct Pipes {
+    open: BTreeMap<LinkId, Writer>,
+    level: Arc<Level>,
+}
+
+/// What is in all of them.
+#[derive(Default)]
+struct Level {
+    bytes: AtomicUsize,
+    fell: AtomicBool,
+    connection: AtomicWaker,
+}
+
+/// The body of a message that waits for its route.
+#[derive(Debug)]
+pub(super) struct Streamed {
+    body: Body,
+    is_encoded: bool,
+}
+
+struct Pipe {
+    state: Mutex<State>,
+    level: Arc<Level>,
+}
+
+#[derive(Default)]
+struct State {
+    pieces: VecDeque<Bytes>,
+    /// Behind those. Copied: frames of one byte would each keep all that was read with them.
+    payload: BytesMut,
+    /// Nothing more is written; true when that is because the body is whole.
+    end: Option<bool>,
+    reader: Option<Waker>,
+}
+
+struct Writer(Arc<Pipe>, Unpacker);
+
+struct Reader(Arc<Pipe>);
+
+impl Inlets {
+    /// A message has grown large: it goes into its route now, if that has a place for such a one.
+    pub(crate) fn grown(&mut self, link: LinkId, connection: &mut Connection, now: Instant) {
+        let Some(inlet) = self.lanes.get(&(link, 0)).map(|lane| &lane.inlet) else {
+            return;
+        };
+        let Some(place) = inlet.streaming.as_ref().and_then(|it| it.place()) else {
+            return;
+        };
+        let Some(mut delivery) = connection.take_beginning(link) else {
+            return;
+        };
+        self.sender.metrics.received.add(1);
+        let mut bytes = std::mem::take(&mut delivery.message);
+        let Ok((unpacker, head)) = Unpacker::begin(&mut bytes, inlet.config.text_body) else {
+            inlet.ledger.lost(bytes.len(), DropCause::BadPayload);
+            return self.settled.push_back(Settled {
+                link: Some(link),
+                delivery,
+                state: rejected(DropCause::BadPayload),
+                reply: None,
+            });
+        };
+        delivery.message = Bytes::copy_from_slice(&head);
+        let pipe = Arc::new(Pipe {
+            state: Mutex::default(),
+            level: Arc::clone(&self.pipes.level),
+        });
+        let length = Length::AtMost(inlet.config.route.max_message_bytes);
+        let streamed = Streamed {
+            body: place.body(length, Reader(Arc::clone(&pipe))),
+            is_encoded: unpacker.is_encoded(),
+        };
+        self.pipes.open.insert(link, Writer(pipe, unpacker));
+        let then = Then::More;
+        self.part(link, Part { bytes, then });
+        self.park((link, 0), delivery, Some(streamed), now);
+    }
+
+    /// More of such a message came. Where its end is known already, that is passed over.
+    pub(crate) fn part(&mut self, link: LinkId, part: Part) {
+        let Some(Writer(pipe, unpacker)) = self.pipes.open.get_mut(&link) else {
+            return;
+        };
+        let mut state = pipe.state();
+        if state.end.is_none() {
+            let before = state.payload.len();
+            let unpacked = unpacker.unpack(part.bytes, &mut state.payload);
+            let came = state.payload.len() - before;
+            pipe.level.bytes.fetch_add(came, SeqCst);
+            if state.payload.len() >= PIECE_BYTES {
+                let piece = std::mem::take(&mut state.payload).freeze();
+                state.pieces.push_back(piece);
+            }
+            state.end = match (unpacked, part.then) {
+                (Ok(()), Then::More) => None,
+                (Ok(()), Then::End) => Some(unpacker.is_whole()),
+                (Err(_), _) | (_, Then::Abort) => Some(false),
+            };
+            state.wake();
+        }
+        let has_ended = state.end.is_some();
+        drop(state);
+        if has_ended {
+            let footers = u64::from(unpacker.has_footer());
+            self.sender.metrics.meta_left_out.add(footers);
+            self.pipes.close(link);
+        }
+    }
+}
+
+impl Pipes {
+    /// Bytes that no route has read yet.
+    pub(super) fn bytes(&self) -> usize {
+        self.level.bytes.load(SeqCst)
+    }
+
+    /// Whether they are fewer than when this was asked before; wakes when they are.
+    pub(super) fn fell(&self, cx: &Context<'_>) -> bool {
+        self.level.connection.register(cx.waker());
+        self.level.fell.swap(false, SeqCst)
+    }
+
+    /// Nothing more comes on this link.
+    pub(super) fn close(&mut self, link: LinkId) {
+        self.open.remove(&link);
+    }
+}
+
+impl Streamed {
+    /// Gives an envelope that was made of the other sections its payload.
+    pub(super) fn fill(&self, envelope: &mut Envelope) {
+        self.body.clone().into_envelope(envelope);
+        if self.is_encoded {
+            envelope.content_type = Some(ENCODED.into());
+        }
+    }
+}
+
+impl Pipe {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, state: &mut State) -> Option<Bytes> {
+        let taken = match state.pieces.pop_front() {
+            Some(piece) => piece,
+            None if state.payload.is_empty() => return None,
+            None => std::mem::take(&mut state.payload).freeze(),
+        };
+        self.level.bytes.fetch_sub(taken.len(), SeqCst);
+        self.level.fell.store(true, SeqCst);
+        self.level.connection.wake();
+        Some(taken)
+    }
+
+    fn break_off(&self, state: &mut State) {
+        state.end = Some(false);
+        while self.take(state).is_some() {}
+        state.wake();
+    }
+}
+
+impl State {
+    fn wake(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        if state.end != Some(true) {
+            self.0.break_off(&mut state);
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.0.break_off(&mut self.0.state());
+    }
+}
+
+impl Stream for Reader {
+    type Item = Result<Bytes, DropCause>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut state = self.0.state();
+        if let Some(piece) = self.0.take(&mut state) {
+            return Poll::Ready(Some(Ok(piece)));
+        }
+        match state.end {
+            Some(false) => Poll::Ready(Some(Err(DropCause::BadPayload))),
+            Some(true) => Poll::Ready(None),
+            None => {
+                state.reader = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+}
