@@ -162,7 +162,7 @@ const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 /// Largest payload: what an MQTT packet can hold.
-const MAX_MESSAGE: u64 = 255 * MIB;
+pub(super) const MAX_MESSAGE: u64 = 255 * MIB;
 const MQTT: &[&str] = &["mqtt"];
 const WEIDA: &[&str] = &["weida"];
 const ZMQ: &[&str] = &["zmq"];

@@ -1,6 +1,6 @@
 //! One weida transfer becomes one envelope: who sent it, what its header says, the whole payload within a cap.
 //!
-//! Every foreign protocol of this version needs whole messages, so a payload is collected here, up to the route's
+//! Unless it is streamed (`streamed.rs`), a payload is collected here, up to the route's
 //! `max_message_bytes` and within [`COLLECT_TIME`] [weida BR-13]. What is refused is refused before it is read where
 //! that is possible: a peer hears of a stop for certain only while it is still writing [weida TX-6].
 
@@ -168,6 +168,17 @@ pub(super) async fn collect(
     let payload = tokio::time::timeout(COLLECT_TIME, read(transfer, max_bytes))
         .await
         .map_err(|_elapsed| Refused::Incomplete)??;
+    Ok(envelope(route, described, transfer, payload, received_at))
+}
+
+/// The envelope of `route` with what a transfer's header says.
+pub(super) fn envelope(
+    route: &RouteHandle,
+    described: Described,
+    transfer: &IncomingTransfer,
+    payload: Bytes,
+    received_at: Instant,
+) -> Envelope {
     let empty = || Topic::try_from("").unwrap_or_default();
     let topic = described.topic.unwrap_or_else(empty);
     let mut envelope = Envelope::new(route.id().clone(), topic, payload, received_at);
@@ -178,7 +189,7 @@ pub(super) async fn collect(
     envelope.via = described.via;
     envelope.peer = transfer.meta().peer;
     note_spelling(route, &envelope);
-    Ok(envelope)
+    envelope
 }
 
 /// Counts a topic that the foreign side cannot spell as it came: it would come back spelled otherwise [mqtt 10].

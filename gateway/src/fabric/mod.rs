@@ -25,6 +25,7 @@ mod pump;
 mod refusing;
 mod relay;
 mod seam;
+mod streamed;
 mod table;
 mod turns;
 

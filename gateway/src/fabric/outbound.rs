@@ -26,6 +26,7 @@ use weida_bridge::{
 
 use super::errors::sort;
 use super::extension::{Stamp, describe};
+use super::streamed;
 use crate::policy::message::{Attempt, Message};
 use crate::policy::presence::Presence;
 use crate::policy::stats::{Refusing, RouteStats};
@@ -96,7 +97,7 @@ impl PushFoot {
             Ok(meta) => meta.with_topic(envelope.topic.as_str()),
             Err(cause) => return Ok(Outcome::Dropped(cause)),
         };
-        if self.ack_on == AckOn::Sent {
+        if self.ack_on == AckOn::Sent && envelope.body.is_none() {
             let sent = unless_away(
                 &self.presence,
                 self.pusher.send_with(meta, &envelope.payload),
@@ -123,7 +124,19 @@ impl PushFoot {
             Ok(transfer) => transfer,
             Err(error) => return sort(error, &attempt.mark),
         };
-        if let Err(error) = transfer.write_chunk(envelope.payload.clone()).await {
+        let (written, payload_bytes) = match &envelope.body {
+            None => {
+                let written = transfer.write_chunk(envelope.payload.clone()).await;
+                (written, envelope.payload.len())
+            }
+            // Boxed, so that no other message carries room for it.
+            Some(body) => match Box::pin(streamed::write(body, &mut transfer, &attempt.mark)).await
+            {
+                Ok(written) => (written, body.passed_bytes()),
+                Err(cause) => return Ok(Outcome::Dropped(cause)),
+            },
+        };
+        if let Err(error) = written {
             if transfer.stop_reason() == Some(StopReason::ShuttingDown) {
                 return Err(goodbye(&self.presence, visit, error));
             }
@@ -137,10 +150,7 @@ impl PushFoot {
         };
         let ended = match ordered {
             None => delivery.settled().await.map(|()| Outcome::Receipt),
-            Some((cursors, level)) => {
-                let payload_bytes = envelope.payload.len() as u64;
-                heard(delivery, cursors, level, payload_bytes).await
-            }
+            Some((cursors, level)) => heard(delivery, cursors, level, payload_bytes as u64).await,
         };
         match ended {
             Ok(outcome) => Ok(outcome),

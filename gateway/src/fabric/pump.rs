@@ -11,6 +11,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,8 @@ use weida::{IncomingTransfer, Puller};
 use weida_bridge::RouteService;
 use weida_bridge::metrics::RefusedCause;
 
-use super::inbound::{collect, judge};
+use super::inbound::{collect, envelope, judge};
+use super::streamed;
 use super::turns::{Sender, Turns};
 use crate::grants::WeidaGrants;
 use crate::policy::detach::Begun;
@@ -178,7 +180,18 @@ async fn take(
     let reporter = transfer.reporter();
     let received_at = Instant::now();
     let taken = match judge(route, transfer.meta(), received_at, max_bytes) {
-        Ok(described) => collect(route, described, &mut transfer, received_at, max_bytes).await,
+        Ok(described) => match streamed::place(route, &transfer, reporter.is_some()) {
+            None => collect(route, described, &mut transfer, received_at, max_bytes).await,
+            Some((leave, bytes)) => {
+                let mut envelope = envelope(route, described, &transfer, Bytes::new(), received_at);
+                streamed::read(leave, bytes, transfer).into_envelope(&mut envelope);
+                let outcome = place.call(envelope);
+                if let Some(reporter) = reporter {
+                    route.reports().follow(reporter, bytes as u64, outcome);
+                }
+                return;
+            }
+        },
         Err(refused) => Err(refused),
     };
     match (taken, reporter) {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use tower_service::Service;
 use weida_bridge::{BoxFuture, FabricError, FabricErrorKind, Outcome};
 
+use super::streamed;
 use crate::policy::message::Attempt;
 
 type Answer = Result<Outcome, FabricError>;
@@ -84,6 +85,13 @@ where
     }
 
     fn call(&mut self, attempt: Attempt) -> Self::Future {
+        if let Some(body) = attempt.envelope.body.clone() {
+            return match self.successor.get() {
+                // The new destination may need whole messages; the source has this one still.
+                Some(_) => Box::pin(std::future::ready(Err(FabricErrorKind::Closed.into()))),
+                None => Box::pin(streamed::ended(body, self.foot.call(attempt))),
+            };
+        }
         match self.successor.get() {
             Some(next) => (next.0)(attempt),
             None => {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ptr;
 use std::sync::{Arc, Weak};
 
+use weida_bridge::body::Streaming;
 use weida_bridge::fabric::RouteFuture;
 use weida_bridge::{
     Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, FabricErrorKind, Ledger,
@@ -61,6 +62,10 @@ impl Fabric for Seam {
 
     fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
         self.table()?.ledger(route)
+    }
+
+    fn streaming(&self, route: &RouteId) -> Option<Streaming> {
+        self.table().ok()?.route(route)?.0.streaming().cloned()
     }
 
     fn bury(&self, envelope: Envelope, cause: DropCause) -> RouteFuture {

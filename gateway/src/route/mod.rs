@@ -1,6 +1,7 @@
 //! One running route: its configuration, the parts of its stack, and the one truth about its state.
 
 pub(crate) mod report;
+mod streaming;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{Publisher, Pusher};
+use weida_bridge::body::Streaming;
 use weida_bridge::metrics::{BreakerState, RouteState};
 use weida_bridge::pressure::Level;
 use weida_bridge::{Direction, GatewayId, Ledger, Pattern, Reach, RouteId};
@@ -41,6 +43,7 @@ pub struct RouteHandle {
     /// Cuts what it has under way.
     cut: CancellationToken,
     reaches: Reaches,
+    streaming: Option<Streaming>,
 }
 
 /// What adapters said last of the foreign ends; a weida end is always here.
@@ -112,6 +115,7 @@ impl RouteHandle {
         let terms = Terms::new(&config, own, &parts, None);
         let reaches = Reaches::unreported(&config);
         Arc::new(Self {
+            streaming: streaming::of(&config, &parts),
             config,
             parts,
             terms,
@@ -154,6 +158,7 @@ impl RouteHandle {
         };
         let terms = Terms::new(config, own, &parts, goes_on.then_some(&old.terms));
         Arc::new(Self {
+            streaming: streaming::of(config, &parts),
             terms,
             config: config.clone(),
             parts,
@@ -249,6 +254,11 @@ impl RouteHandle {
     /// Its largest payload.
     pub(crate) const fn max_message_bytes(&self) -> usize {
         self.config.route.max_message_bytes
+    }
+
+    /// Whether it hands large bodies on while they are still coming.
+    pub(crate) const fn streaming(&self) -> Option<&Streaming> {
+        self.streaming.as_ref()
     }
 
     /// What its stack shares.

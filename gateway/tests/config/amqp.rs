@@ -271,3 +271,15 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
         assert!(found.contains(&code), "{instead}: {found:?}");
     }
 }
+
+/// A listener may take more than an MQTT packet holds, unless it is one for MQTT.
+#[test]
+fn amqp_10_a_listener_takes_up_to_a_gibibyte() {
+    for (protocol, is_refused) in [("amqp10", false), ("mqtt", true)] {
+        let text = format!(
+            "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
+        );
+        let found = codes(load_with(&text, &[]));
+        assert_eq!(found.contains(&"E007"), is_refused, "{protocol}: {found:?}");
+    }
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use weida_core::{EndpointPath, MAX_SOCKET_PATH_BYTES};
 
+use super::super::keys::MAX_MESSAGE;
 use super::super::report::Report;
 use super::super::tree::Origin;
 use super::super::valid::{
@@ -222,6 +223,17 @@ fn mqtt(
         tls.as_ref().map(|_| server_tls.as_ref()),
         report,
     );
+    let key = "max_message_bytes";
+    if view.bytes(key).is_some_and(|it| it as u64 > MAX_MESSAGE) {
+        let message = "`max_message_bytes` is more than an MQTT packet can hold";
+        report.error(
+            "E007",
+            view.at(key),
+            &view.key_path(key),
+            message,
+            "at most 255MiB",
+        );
+    }
     let own = view.table_or_empty("mqtt");
     let group = own.text("group").map_or("default", |it| it.text);
     let sessions = sessions::read(view, &own, &auth, store, report);

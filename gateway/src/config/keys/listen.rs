@@ -3,8 +3,8 @@
 use super::amqp::LISTEN_AMQP;
 use super::zmq::{LISTEN_CURVE, LISTEN_OPTIONS, PATTERN_DOC, PATTERNS};
 use super::{
-    AMQP10, CLIENTS, GIB, HOUR, KIB, Key, Kind, MAX_MESSAGE, MQTT, SESSIONS, TLS_LISTENERS, WEIDA,
-    Word, YEAR, ZMQ, has, later, later_but, now, of, soon,
+    AMQP10, CLIENTS, GIB, HOUR, KIB, Key, Kind, MQTT, SESSIONS, TLS_LISTENERS, WEIDA, Word, YEAR,
+    ZMQ, has, later, later_but, now, of, soon,
 };
 
 /// Words of `listen.protocol`.
@@ -122,9 +122,9 @@ pub(super) const LISTEN: &[Key] = &[
     ),
     now(
         "max_message_bytes",
-        Kind::Size(KIB, MAX_MESSAGE),
+        Kind::Size(KIB, GIB),
         "`limits.max_message_bytes`",
-        "Largest payload.",
+        "Largest payload; MQTT has room for 255MiB.",
     ),
     of(
         MQTT,

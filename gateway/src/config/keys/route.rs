@@ -250,6 +250,14 @@ const DEDUP: &[Key] = &[
     ),
 ];
 
+/// At least what the sections in front of a body may have together.
+const STREAM_ABOVE: Key = now(
+    "stream_above",
+    Kind::Size(512 * KIB, GIB),
+    "`\"1MiB\"`",
+    "AMQP 1.0 listener: a larger message of a `push` or `pull` route passes while it is still coming, where nothing needs it whole.",
+);
+
 const FROM: &[Key] = &joined::<{ COMMON_FROM.len() + nats::FROM.len() }>(COMMON_FROM, nats::FROM);
 
 const COMMON_FROM: &[Key] = &[
@@ -327,6 +335,7 @@ const COMMON_FROM: &[Key] = &[
         "AMQP 0-9-1: where reading a stream begins: `first`, `last`, `next`, or a number.",
     ),
     now("address", Kind::Str, "required (AMQP 1.0)", ADDRESS_DOC),
+    STREAM_ABOVE,
     now(
         "credit",
         Kind::Int(1, 65_535),
@@ -498,6 +507,7 @@ const COMMON_TO: &[Key] = &[
         "AMQP: what a confirmation of the broker is worth.",
     ),
     now("address", Kind::Str, "required (AMQP 1.0)", ADDRESS_DOC),
+    STREAM_ABOVE,
     now(
         "durable",
         Kind::Bool,

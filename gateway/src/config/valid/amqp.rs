@@ -149,4 +149,6 @@ pub struct AddressEnd {
     pub text_body: bool,
     /// Destination: every client gets each message, instead of one of them.
     pub fans_out: bool,
+    /// Larger messages need not be held whole. Default 1 MiB; `None` toward a listener that writes messages down for its clients.
+    pub stream_above: Option<usize>,
 }

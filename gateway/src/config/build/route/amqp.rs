@@ -10,8 +10,8 @@ use weida_bridge::Pattern;
 use super::super::super::report::Report;
 use super::super::super::tree::Value;
 use super::super::super::valid::{
-    AddressEnd, AmqpBroker, Broker, ExchangeEnd, ForeignEnd, ListenKind, NodeEnd, NodeReply,
-    QueueEnd, ReplyVia, StreamOffset, Topology,
+    AddressEnd, AmqpBroker, AmqpListen, Broker, ExchangeEnd, ForeignEnd, ListenKind, NodeEnd,
+    NodeReply, QueueEnd, ReplyVia, StreamOffset, Topology,
 };
 use super::super::broker::named;
 use super::super::listen::Built;
@@ -34,7 +34,7 @@ const OF_BROKER: &[&str] = &[
     "reply_queue",
 ];
 /// Keys that only an end at a 1.0 listener has.
-const OF_LISTENER: &[&str] = &["address", "credit", "body", "settle"];
+const OF_LISTENER: &[&str] = &["address", "credit", "body", "settle", "stream_above"];
 /// Keys that only an end at a 1.0 broker has.
 const OF_NODE: &[&str] = &["durable", "settled"];
 /// What such an end has in common with the others.
@@ -55,7 +55,7 @@ pub(super) enum Speaks<'a> {
     /// 0-9-1, to a broker.
     Broker(&'a AmqpBroker),
     /// 1.0, to the clients of a listener.
-    Listener,
+    Listener(&'a AmqpListen),
     /// 1.0, to a broker.
     Node,
 }
@@ -63,7 +63,7 @@ pub(super) enum Speaks<'a> {
 /// Whether this end is one of AMQP.
 pub(super) fn speaks<'a>(
     view: &View<'_>,
-    listen: &[Built],
+    listen: &'a [Built],
     brokers: &'a [Broker],
 ) -> Option<Speaks<'a>> {
     let broker = view.text("broker").and_then(|it| named(brokers, it.text));
@@ -75,7 +75,10 @@ pub(super) fn speaks<'a>(
     }
     let name = view.text("listen")?;
     let listener = listen.iter().find(|it| *it.listen.name == *name.text)?;
-    matches!(listener.listen.kind, ListenKind::Amqp(_)).then_some(Speaks::Listener)
+    match &listener.listen.kind {
+        ListenKind::Amqp(listen) => Some(Speaks::Listener(listen)),
+        _ => None,
+    }
 }
 
 /// Refuses keys that belong to another kind of end; `is_known` are those that this one has as well.
@@ -87,7 +90,7 @@ pub(super) fn strange(
 ) {
     let (to_broker, to_clients, to_node) = (
         matches!(speaks, Some(Speaks::Broker(_))),
-        matches!(speaks, Some(Speaks::Listener)),
+        matches!(speaks, Some(Speaks::Listener(_))),
         matches!(speaks, Some(Speaks::Node)),
     );
     let is_known = |key: &str| is_known(key) || to_node && ALSO_OF_NODE.contains(&key);
@@ -147,13 +150,16 @@ pub(super) fn end(
     match (speaks, is_source) {
         (Speaks::Broker(client), true) => queue(view, client, report).map(ForeignEnd::Queue),
         (Speaks::Broker(_), false) => exchange(view, report).map(ForeignEnd::Exchange),
-        (Speaks::Listener, _) => address(view, is_source, weida, report).map(ForeignEnd::Address),
+        (Speaks::Listener(listen), _) => {
+            address(view, listen, is_source, weida, report).map(ForeignEnd::Address)
+        }
         (Speaks::Node, _) => node(view, is_source, report).map(ForeignEnd::Node),
     }
 }
 
 fn address(
     view: &View<'_>,
+    listen: &AmqpListen,
     is_source: bool,
     weida: Option<Pattern>,
     report: &mut Report,
@@ -184,6 +190,8 @@ fn address(
         credit: view.int("credit").unwrap_or(128),
         text_body: view.text("body").is_some_and(|it| it.text == "text"),
         fans_out: weida == Some(Pattern::Subscribe),
+        stream_above: (is_source || !listen.durable_terminus)
+            .then(|| view.bytes("stream_above").unwrap_or(1 << 20)),
     })
 }
 
