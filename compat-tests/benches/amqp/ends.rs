@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueBindOptions, QueuePurgeOptions};
+use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueBindOptions};
 use lapin::types::FieldTable;
 use tokio::time::{Instant, sleep, timeout};
 use weida_testkit::FreePort;
@@ -18,6 +18,8 @@ use super::rabbit::{Client, Rabbit};
 pub(crate) const PAYLOAD_BYTES: usize = 64;
 /// Messages without an answer at most, on every way.
 pub(crate) const WINDOW: u16 = 256;
+/// The queue that is counted. There is one, or those of earlier samples would get copies.
+pub(crate) const COUNTED: &str = "counted";
 /// Before anything is measured.
 const WARM_UP: u64 = 500;
 
@@ -46,13 +48,11 @@ impl Broker {
     }
 
     /// An empty durable queue that gets what an exchange has for `key`, and somebody who counts it.
-    pub(crate) async fn counted(&self, queue: &str, key: &str) -> Counted {
+    pub(crate) async fn counted(&self, key: &str) -> Counted {
         let client = self.rabbit.client().await;
+        let queue = COUNTED;
+        client.delete(queue).await;
         client.queue(queue).await;
-        let purged = client
-            .channel
-            .queue_purge(queue.into(), QueuePurgeOptions::default());
-        purged.await.unwrap();
         let (options, table) = (QueueBindOptions::default(), FieldTable::default());
         let bound =
             client

@@ -25,7 +25,7 @@ fn payload() -> Bytes {
 
 /// From a weida pusher through the gateway into an exchange.
 pub(crate) async fn out_of_weida(broker: &Broker, length: Length) -> Result<f64, String> {
-    let counted = broker.counted("ours", "bench.topic").await;
+    let counted = broker.counted("bench.topic").await;
     let route = r#"
 from = { weida = "/bench", pattern = "pull" }
 to = { broker = "r", exchange = "amq.topic", routing_key = "bench.topic" }
@@ -46,7 +46,7 @@ ack_on = "accepted""#;
 
 /// A client that publishes persistent messages and waits for their confirms, a window of them at once.
 pub(crate) async fn published(broker: &Broker, length: Length) -> Result<f64, String> {
-    let counted = broker.counted("theirs", "bench.topic").await;
+    let counted = broker.counted("bench.topic").await;
     let client = broker.rabbit.client().await;
     let mut publishing = JoinSet::new();
     publishing.spawn(async move {
@@ -78,21 +78,16 @@ from = { listen = "mqtt", filter = "plant/#", qos = 1 }
 to = { broker = "r", exchange = "amq.topic", routing_key = "plant.7.temp" }
 ack_on = "accepted""#;
     let gateway = Gateway::start(&broker.joined(route)).await;
-    from_mqtt(broker, "ours", gateway.mqtt, length).await
+    from_mqtt(broker, gateway.mqtt, length).await
 }
 
 /// From an MQTT client of the broker into a queue.
 pub(crate) async fn from_brokers_mqtt(broker: &Broker, length: Length) -> Result<f64, String> {
-    from_mqtt(broker, "theirs", broker.mqtt, length).await
+    from_mqtt(broker, broker.mqtt, length).await
 }
 
-async fn from_mqtt(
-    broker: &Broker,
-    queue: &str,
-    mqtt: SocketAddr,
-    length: Length,
-) -> Result<f64, String> {
-    let counted = broker.counted(queue, ITS_KEY).await;
+async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: Length) -> Result<f64, String> {
+    let counted = broker.counted(ITS_KEY).await;
     let arrived = &counted.receiver.arrived;
     // Until the route has its connection.
     let (probe, _answers) = client::publisher(mqtt, TOPIC).await.unwrap();

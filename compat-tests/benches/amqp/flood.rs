@@ -1,22 +1,38 @@
-//! A client that speaks AMQP 1.0 and waits for nothing but credit.
+//! Clients that speak AMQP 1.0 and wait for nothing but credit.
 
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use fe2o3_amqp::sasl_profile::SaslProfile;
+use fe2o3_amqp::types::messaging::{Header, Message, Properties};
+use fe2o3_amqp::types::primitives::Binary;
+use fe2o3_amqp::{Connection, Sender, Session};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 use weida_testkit::FreePort;
+use weida_testkit::load::Length;
 
-use super::ends::{Broker, PAYLOAD_BYTES};
+use super::client::Arrived;
+use super::ends::{self, Broker, COUNTED, PAYLOAD_BYTES};
 use super::gateway::Gateway;
 use super::peers::{self, PATIENCE, Receiver};
 
-/// To the gateway's listener and on to a weida puller.
-pub(crate) async fn into_weida(window: Duration) -> Result<f64, String> {
+/// Messages without an outcome at most; the script has the same.
+const WINDOW: usize = 512;
+
+/// Whose library sends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Library {
+    Proton,
+    Fe2o3,
+}
+
+/// A gateway that pushes to `url` what clients send to its address `bench`, and where it listens for them.
+pub(crate) async fn listening(url: &str, largest: &str) -> (Gateway, SocketAddr) {
     let at = FreePort::take().unwrap().release().unwrap();
-    let runtime = peers::runtime();
-    let (listener, _binding, url) = peers::bind(&runtime).await;
-    let _receiver = Receiver::pulls(listener.puller("/bench").unwrap());
     let more = format!(
         r#"
 [[listen]]
@@ -24,6 +40,7 @@ name = "amqp"
 protocol = "amqp10"
 bind = "{at}"
 auth = ["anonymous"]
+max_message_bytes = "{largest}"
 
 [[grant]]
 who = ["anonymous"]
@@ -32,24 +49,86 @@ publish = ["bench"]
 
 [[route]]
 name = "bench"
-from = {{ listen = "amqp", address = "bench" }}
-to = {{ weida = "{url}", pattern = "push" }}"#
+from = {{ listen = "amqp", address = "bench", credit = {WINDOW} }}
+to = {{ weida = "{url}", pattern = "push" }}
+max_message_bytes = "{largest}""#
     );
-    let gateway = Gateway::start(&more).await;
-    let rate = flood(&format!("amqp://{at}"), "bench", window).await;
+    (Gateway::start(&more).await, at)
+}
+
+/// To the gateway's listener and on to a weida puller.
+pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64, String> {
+    let runtime = peers::runtime();
+    let (listener, _binding, url) = peers::bind(&runtime).await;
+    let _receiver = Receiver::pulls(listener.puller("/bench").unwrap());
+    let (gateway, at) = listening(&url, "1MiB").await;
+    let rate = flood(library, at.port(), "bench", window).await;
     drop(gateway);
     runtime.shutdown().await;
     rate
 }
 
 /// To the broker's plugin and on to a queue with a consumer.
-pub(crate) async fn into_queue(broker: &Broker, window: Duration) -> Result<f64, String> {
-    let _counted = broker.counted("flood", "flood").await;
+pub(crate) async fn into_queue(
+    library: Library,
+    broker: &Broker,
+    window: Duration,
+) -> Result<f64, String> {
+    let _counted = broker.counted("flood").await;
     // One that is there already.
-    flood(&broker.rabbit.url(), "/amq/queue/flood", window).await
+    let address = format!("/amq/queue/{COUNTED}");
+    flood(library, broker.rabbit.port, &address, window).await
 }
 
-async fn flood(url: &str, address: &str, window: Duration) -> Result<f64, String> {
+/// Messages that are accepted in a second.
+async fn flood(
+    library: Library,
+    port: u16,
+    address: &str,
+    window: Duration,
+) -> Result<f64, String> {
+    match library {
+        Library::Proton => proton(&format!("amqp://127.0.0.1:{port}"), address, window).await,
+        Library::Fe2o3 => {
+            let accepted = Arrived::default();
+            tokio::select! {
+                rate = ends::growth(&accepted, Length::Time(window)) => rate,
+                refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal),
+            }
+        }
+    }
+}
+
+/// Sends what the script does, until a message is not accepted.
+async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    let opening = Connection::builder()
+        .container_id("flood")
+        .sasl_profile(SaslProfile::Anonymous);
+    let mut connection = opening.open_with_stream(stream).await.unwrap();
+    let mut session = Session::begin(&mut connection).await.unwrap();
+    let mut sender = Sender::attach(&mut session, "flood", address)
+        .await
+        .unwrap();
+    let message = Message::builder()
+        .header(Header::builder().durable(true).build())
+        .properties(Properties::builder().subject(peers::SUBJECT).build())
+        .data(Binary::from(vec![0; PAYLOAD_BYTES]))
+        .build();
+    let mut unsettled = VecDeque::new();
+    loop {
+        while unsettled.len() < WINDOW {
+            unsettled.push_back(sender.send_batchable(message.clone()).await.unwrap());
+        }
+        match unsettled.pop_front().unwrap().await {
+            Ok(outcome) if outcome.is_accepted() => accepted.add(1),
+            other => return format!("{other:?}"),
+        }
+    }
+}
+
+async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_flood.py");
     let flood = Command::new("/usr/bin/python3")
         .arg(script)

@@ -29,6 +29,7 @@ mod rabbit;
 mod ends;
 mod exchanges;
 mod flood;
+mod large;
 mod plan;
 mod queues;
 

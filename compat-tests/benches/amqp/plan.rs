@@ -3,8 +3,9 @@
 use weida_compat_tests::figures::{Aim, Better};
 
 use super::ends::Broker;
+use super::flood::Library;
 use super::harness::{self, Contender, Options};
-use super::{exchanges, flood, queues};
+use super::{exchanges, flood, large, queues};
 
 type Case = harness::Case<Work>;
 
@@ -18,7 +19,11 @@ pub(crate) enum Work {
     /// From an MQTT client into a queue, acknowledged when the broker has it.
     MqttToQueue,
     /// From a client that speaks 1.0, each message settled when it has arrived.
-    FromClient,
+    FromClient(Library),
+    /// From a queue into an exchange, acknowledged when that is confirmed.
+    QueueToExchange,
+    /// One large message of a client that speaks 1.0.
+    Large,
 }
 
 const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) -> Case {
@@ -37,7 +42,7 @@ const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) ->
     }
 }
 
-/// All of them; payloads are 64 B.
+/// All of them; payloads are 64 B, but numbers where a queue is filled before.
 pub(crate) const CASES: &[Case] = &[
     case("queue to weida", "lapin", 0.8, Work::QueueToWeida),
     case("weida to exchange", "lapin", 0.8, Work::WeidaToExchange),
@@ -51,8 +56,28 @@ pub(crate) const CASES: &[Case] = &[
         "AMQP 1.0 from proton",
         "RabbitMQ's 1.0 plugin",
         3.0,
-        Work::FromClient,
+        Work::FromClient(Library::Proton),
     ),
+    case(
+        "AMQP 1.0 from fe2o3",
+        "RabbitMQ's 1.0 plugin",
+        3.0,
+        Work::FromClient(Library::Fe2o3),
+    ),
+    case("queue to exchange", "lapin", 0.7, Work::QueueToExchange),
+    Case {
+        name: "peak memory, 1 GiB from AMQP 1.0 to weida",
+        unit: "MiB",
+        better: Better::Lower,
+        peer: "the same with 8 MiB",
+        third: None,
+        aim: Aim {
+            ratio: None,
+            of_third: None,
+            at_most: Some(64.0),
+        },
+        work: Work::Large,
+    },
 ];
 
 /// One sample; `None` when this contender has no such case.
@@ -71,8 +96,14 @@ pub(crate) async fn run(
         (Work::WeidaToExchange, Contender::Peer) => exchanges::published(broker, length).await,
         (Work::MqttToQueue, Contender::Ours) => exchanges::from_gateways_mqtt(broker, length).await,
         (Work::MqttToQueue, Contender::Peer) => exchanges::from_brokers_mqtt(broker, length).await,
-        (Work::FromClient, Contender::Ours) => flood::into_weida(options.window).await,
-        (Work::FromClient, Contender::Peer) => flood::into_queue(broker, options.window).await,
+        (Work::FromClient(by), Contender::Ours) => flood::into_weida(by, options.window).await,
+        (Work::FromClient(by), Contender::Peer) => {
+            flood::into_queue(by, broker, options.window).await
+        }
+        (Work::QueueToExchange, Contender::Ours) => queues::into_exchange(broker, length).await,
+        (Work::QueueToExchange, Contender::Peer) => queues::moved(broker, length).await,
+        (Work::Large, Contender::Ours) if !options.is_smoke => large::peak(1024).await,
+        (Work::Large, _) => large::peak(8).await,
     }
     .map(Some)
 }

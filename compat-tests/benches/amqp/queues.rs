@@ -1,7 +1,8 @@
 //! Messages of queues, each acknowledged.
 
 use futures_util::StreamExt;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions};
+use lapin::BasicProperties;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
 use weida_testkit::load::Length;
 
@@ -72,4 +73,54 @@ pub(crate) async fn consumed(broker: &Broker, length: Length) -> Result<f64, Str
     });
     let rate = ends::growth(&receiver.arrived, length).await;
     unless_dry(rate, &receiver.arrived, count)
+}
+
+/// From a queue through the gateway into an exchange, acknowledged when that is confirmed. [amqp 21 A-18]
+pub(crate) async fn into_exchange(broker: &Broker, length: Length) -> Result<f64, String> {
+    let count = full(broker, "ours", length).await;
+    let counted = broker.counted("moved").await;
+    let route = format!(
+        r#"
+from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
+to = {{ broker = "r", exchange = "amq.topic", routing_key = "moved" }}
+ack_on = "accepted""#
+    );
+    let _gateway = Gateway::start(&broker.joined(&route)).await;
+    let arrived = &counted.receiver.arrived;
+    unless_dry(ends::growth(arrived, length).await, arrived, count)
+}
+
+/// A client that does the same.
+pub(crate) async fn moved(broker: &Broker, length: Length) -> Result<f64, String> {
+    let count = full(broker, "theirs", length).await;
+    let counted = broker.counted("moved").await;
+    let (reader, writer) = (broker.reader().await, broker.rabbit.client().await);
+    let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
+    let consumer = reader
+        .channel
+        .basic_consume("theirs".into(), "".into(), options, table);
+    let consumer = consumer.await.unwrap();
+    let moving = consumer.for_each_concurrent(usize::from(WINDOW), async |delivery| {
+        let delivery = delivery.unwrap();
+        let options = BasicPublishOptions {
+            mandatory: true,
+            ..BasicPublishOptions::default()
+        };
+        let properties = BasicProperties::default().with_delivery_mode(2);
+        let (exchange, key) = ("amq.topic".into(), "moved".into());
+        let sent = writer
+            .channel
+            .basic_publish(exchange, key, options, &delivery.data, properties);
+        assert!(sent.await.unwrap().await.unwrap().is_ack());
+        delivery
+            .acker
+            .ack(BasicAckOptions::default())
+            .await
+            .unwrap();
+    });
+    let arrived = &counted.receiver.arrived;
+    tokio::select! {
+        rate = ends::growth(arrived, length) => unless_dry(rate, arrived, count),
+        () = moving => Err("the consumer ended".to_owned()),
+    }
 }
