@@ -101,6 +101,38 @@ class Resume(MessagingHandler):
         event.connection.close()
 
 
+class Insist(MessagingHandler):
+    """Sends the numbers that are left as durable messages, 32 at once, and takes those out that are accepted, until its connection ends."""
+
+    def __init__(self, url, address, left):
+        super().__init__()
+        self.url, self.address, self.left = url, address, left
+        self.waiting, self.unsettled = sorted(left, reverse=True), {}
+
+    def on_start(self, event):
+        connection = event.container.connect(self.url, allowed_mechs="ANONYMOUS", reconnect=False)
+        event.container.create_sender(connection, self.address)
+
+    def on_sendable(self, event):
+        while event.link.credit and self.waiting and len(self.unsettled) < 32:
+            number = self.waiting.pop()
+            delivery = event.link.send(Message(subject="a", durable=True, inferred=True, body=str(number).encode()))
+            self.unsettled[delivery.tag] = number
+
+    def on_settled(self, event):
+        number = self.unsettled.pop(event.delivery.tag)
+        if event.delivery.remote_state == event.delivery.ACCEPTED:
+            self.left.remove(number)
+        else:
+            self.waiting.append(number)
+        self.on_sendable(event)
+        if not self.left:
+            event.connection.close()
+
+    def on_disconnected(self, event):
+        event.container.stop()
+
+
 def call(url, address, count):
     connection = BlockingConnection(url, timeout=15, allowed_mechs="ANONYMOUS")
     requester = SyncRequestResponse(connection, address)
@@ -119,6 +151,25 @@ def refused(url, address, _count):
         except LinkDetached as error:
             print(error.condition)
     connection.close()
+
+
+def twice(url, address):
+    """Prints whom a message is from, then takes its own link over on another connection, and prints what the first one hears."""
+
+    def attach():
+        container = Container()
+        container.container_id = "reader"
+        connection = BlockingConnection(url, timeout=15, container=container, allowed_mechs="ANONYMOUS")
+        return connection.create_receiver(address, name="jobs", options=DurableSubscription())
+
+    older = attach()
+    print(older.receive().properties["x-weida-peer"])
+    newer = attach()
+    try:
+        older.receive()
+    except LinkDetached as error:
+        print(error.condition)
+    newer.connection.close()
 
 
 def deliver(url, address, count):
@@ -152,6 +203,15 @@ match job:
         container.run()
     case "deliver":
         deliver(url, address, count)
+    case "insist":
+        numbers = set(range(int(sys.argv[5]), count))
+        print("begun", flush=True)
+        while numbers:
+            Container(Insist(url, address, numbers)).run()
+            time.sleep(0.05)
+        print("done", flush=True)
+    case "twice":
+        twice(url, address)
     case "call":
         call(url, address, count)
     case "refused":

@@ -7,6 +7,7 @@
 )]
 
 mod clients;
+mod complaints;
 mod exchanges;
 mod nodes;
 mod outages;

@@ -144,10 +144,10 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
     assert!(world.metrics.ended(Ended::Lost).get() >= 1);
     world.stop().await;
     let client = rabbit.client().await;
-    let mut written = BTreeSet::new();
-    for _ in 0..client.ready("a05").await {
-        written.insert(client.take("a05").await.data);
-    }
+    let all = client
+        .take_many("a05", client.ready("a05").await as usize)
+        .await;
+    let written: BTreeSet<_> = all.into_iter().map(|it| it.data).collect();
     assert_eq!(written.len(), COUNT);
     assert!(client.is_settled("a03").await);
 }

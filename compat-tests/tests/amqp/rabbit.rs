@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use lapin::options::{
-    BasicAckOptions, BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions,
-    ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
+    BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions,
+    ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
+    QueueDeleteOptions,
 };
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
@@ -256,8 +258,12 @@ impl Client {
 
     /// Puts the numbers 0..count into a queue.
     pub(crate) async fn put_numbers(&self, queue: &str, count: usize) {
+        self.put_range(queue, 0..count).await;
+    }
+
+    pub(crate) async fn put_range(&self, queue: &str, numbers: std::ops::Range<usize>) {
         let mut confirms = Vec::new();
-        for number in 0..count {
+        for number in numbers {
             let properties = BasicProperties::default().with_delivery_mode(2);
             let options = BasicPublishOptions::default();
             let payload = number.to_string();
@@ -295,6 +301,25 @@ impl Client {
             PATIENCE,
         );
         taken.await.expect("a message in the queue")
+    }
+
+    /// Empties a queue that has so many messages.
+    pub(crate) async fn take_many(
+        &self,
+        queue: &str,
+        count: usize,
+    ) -> Vec<lapin::message::Delivery> {
+        let options = BasicConsumeOptions {
+            no_ack: true,
+            ..BasicConsumeOptions::default()
+        };
+        let consumer =
+            self.channel
+                .basic_consume(queue.into(), "".into(), options, FieldTable::default());
+        let taken = consumer.await.unwrap().take(count).map(Result::unwrap);
+        tokio::time::timeout(PATIENCE, taken.collect())
+            .await
+            .unwrap()
     }
 
     /// Messages that are ready in a queue.

@@ -14,6 +14,7 @@ use weida_amqp::amqp091::{ExchangeSink, QueueSource};
 use weida_bridge::{DropCause, MemoryFabric, Outcome, Pattern, Reply, Template};
 use weida_testkit::eventually;
 
+use crate::complaints;
 use crate::rabbit::{Client, Rabbit};
 use crate::world::{PATIENCE, World, broker, envelope, route};
 
@@ -25,6 +26,9 @@ async fn requests() {
     let client = rabbit.client().await;
     amqp_a12_weida_asks_and_the_right_answer_comes_back(&rabbit, &client).await;
     amqp_a12_clients_ask_weida(&rabbit, &client).await;
+    complaints::amqp_20_05_amqp_20_06_amqp_20_14_busy_routes_stay_and_come_back(&rabbit, &client)
+        .await;
+    complaints::amqp_20_10_a_requeue_concerns_one_delivery(&rabbit, &client).await;
     client.close().await;
 }
 

@@ -297,6 +297,7 @@ fn s8_41_every_adapter_document_says_where_session_state_lives() {
 /// A subscription at a remote publisher has no verdict; the adapter's document says what a client's SUBACK is worth.
 #[test]
 fn s17_36_the_lack_of_a_verdict_is_named() {
+    says("docs/protocols/amqp.md", &["not that anything will come"]);
     says(
         "docs/protocols/mqtt.md",
         &[

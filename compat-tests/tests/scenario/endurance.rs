@@ -20,7 +20,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 const PACE: Duration = Duration::from_millis(20);
 
 /// How long a destination is away: the duration is what is tested.
-fn outage() -> Duration {
+pub(crate) fn outage() -> Duration {
     Duration::from_secs(if is_long() { 600 } else { 3 })
 }
 

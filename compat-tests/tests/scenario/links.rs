@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use weida::{Runtime, RuntimeConfig};
+use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 use weida_testkit::FreePort;
 
 use crate::killed::{pusher, told};
@@ -101,4 +101,46 @@ async fn amqp_b11_a_proton_reader_goes_on_after_restarts() {
     assert!(world.read("0").await.is_empty(), "everything is settled");
     gateway.law_holds().await;
     gateway.process.stop(PATIENCE).await.unwrap();
+}
+
+/// Pushes one message to `/down` until it is accepted; the key that the pusher proved.
+pub(crate) async fn proved_push(gateway: &Gateway) -> String {
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let identity = Identity::generate().unwrap();
+    let proved = identity.fingerprint().unwrap().to_string();
+    let pusher = runtime.pusher(ClientTls::new(Trust::by_address()).with_identity(identity));
+    pusher
+        .connect(&format!("{}/down", gateway.weida))
+        .await
+        .unwrap();
+    assert!(told(&pusher, 0).await);
+    proved
+}
+
+/// A reader is told which key a pusher proved, and the log has both addresses of a link that is taken over. [weida S8-32] [weida S8-35]
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp_s8_32_amqp_s8_35_peers_are_named_and_takeovers_logged() {
+    let world = World {
+        folder: tempfile::tempdir().unwrap().keep(),
+        port: FreePort::take().unwrap().release().unwrap().port(),
+    };
+    let gateway = world.gateway().await;
+    let (script, url) = (
+        script("amqp_proton.py"),
+        format!("amqp://127.0.0.1:{}", world.port),
+    );
+    let arguments = [&*script, "twice", &url, "jobs"];
+    let reading = finish("/usr/bin/python3", &arguments, b"");
+    let ((_, out, err), proved) = tokio::join!(reading, proved_push(&gateway));
+    assert_eq!(out, format!("{proved}\namqp:link:stolen"), "{err}");
+    let line = gateway.process.line("taken over", PATIENCE).await.unwrap();
+    let ports = line
+        .split("127.0.0.1:")
+        .skip(1)
+        .map(|it| it.split('"').next());
+    assert_eq!(
+        ports.collect::<std::collections::BTreeSet<_>>().len(),
+        2,
+        "{line}"
+    );
 }

@@ -5,6 +5,7 @@
 mod accepted;
 mod across;
 mod at_least_once;
+mod beside;
 mod bridged;
 mod capture;
 mod certificates;
@@ -36,6 +37,7 @@ mod rings;
 mod sockets;
 mod spilled;
 mod storms;
+mod streamed;
 mod told;
 mod traces;
 mod upgrade;

@@ -1,6 +1,7 @@
 //! NATS servers beside the running gateway: core subjects, streams, and routes to other protocols. [nats 19] [gateway 17]
 
 mod chain;
+mod joined;
 mod kills;
 mod poison;
 mod python;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Trust};
 use weida_testkit::NatsServer;
 
+pub(crate) use self::chain::scenario_2_the_whole_chain_keeps_order_and_headers;
 use crate::world::PATIENCE;
 
 /// Somebody else at the server.

@@ -6,6 +6,8 @@
 )]
 #[path = "../amqp/rabbit.rs"]
 mod broker;
+mod joined;
+mod kills;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,17 +15,13 @@ use std::path::{Path, PathBuf};
 use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, QueueBindOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use weida::{Runtime, RuntimeConfig};
-use weida_testkit::{FreePort, Process, Ready, Signal, eventually};
+use weida_testkit::{FreePort, Process, Signal, eventually};
 
 pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
 use crate::at_least_once::Peer;
-use crate::killed::{pusher, told};
-use crate::world::{Gateway, PATIENCE, admin_port, finish, is_long, report};
+use crate::world::{Gateway, PATIENCE, admin_port, finish};
 
 /// A script of the clients, with Debian's own Python, which has the library.
 pub(crate) fn proton(
@@ -50,15 +48,21 @@ struct World {
 
 impl World {
     async fn start() -> Self {
+        let rabbit = Rabbit::start().await;
+        let client = rabbit.client().await;
+        for queue in ["in", "down", "up"] {
+            client.queue(queue).await;
+        }
         Self {
-            rabbit: Rabbit::start().await,
+            rabbit,
             peer: Peer::start().await,
             folder: tempfile::tempdir().unwrap().keep(),
             port: FreePort::take().unwrap().release().unwrap().port(),
         }
     }
 
-    async fn gateway(&self) -> Gateway {
+    /// `each` is more that every route is told.
+    async fn gateway(&self, each: &str) -> Gateway {
         let text = format!(
             r##"
 [gateway]
@@ -86,16 +90,19 @@ amqp = {{ heartbeat = "5s" }}
 name = "in"
 from = {{ broker = "rabbit", queue = "in" }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push", topic = "plant.7.count" }}
+{each}
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "rabbit", exchange = "", routing_key = "down" }}
 ack_on = "accepted"
+{each}
 [[route]]
 name = "up"
 from = {{ listen = "amqp", address = "/up" }}
 to = {{ broker = "rabbit", exchange = "", routing_key = "up" }}
 ack_on = "accepted"
+{each}
 [[grant]]
 who = ["peer:*"]
 listen = "weida"
@@ -120,126 +127,30 @@ bind = "127.0.0.1:{admin}"
     }
 }
 
-/// Every number that a queue holds.
-async fn numbers(client: &Client, queue: &str) -> BTreeSet<usize> {
-    let mut found = BTreeSet::new();
-    for _ in 0..client.ready(queue).await {
-        let taken = client.take(queue).await;
-        found.insert(std::str::from_utf8(&taken.data).unwrap().parse().unwrap());
-    }
-    found
-}
-
-/// Numbered messages from a queue to a weida peer, from weida peers to a queue, and from a 1.0 client to a queue, while gateway and broker
-/// are killed: none that was taken is missing, and what comes twice was on its way when something died, or forgotten by the broker. [amqp 21 A-2] [amqp 5]
-#[tokio::test(flavor = "multi_thread")]
-async fn amqp_scenario_3_amqp_a02_kills_on_both_sides_lose_nothing() {
-    let (messages, kills, crashes) = match is_long() {
-        true => (10_000, 5, 3),
-        false => (1500, 2, 1),
-    };
-    let mut world = World::start().await;
-    let client = world.rabbit.client().await;
-    for queue in ["in", "down", "up"] {
-        client.queue(queue).await;
-    }
-    client.put_numbers("in", messages).await;
-    drop(client);
-    let mut gateway = world.gateway().await;
-
-    let (moved, mut place) = tokio::sync::watch::channel(gateway.weida.clone());
-    let mut pushing = JoinSet::new();
-    pushing.spawn(async move {
-        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-        let mut accepted = 0;
-        loop {
-            let at = place.borrow_and_update().clone();
-            if at.is_empty() {
-                return accepted;
-            }
-            // The number that was cut off is pushed again: whoever orders a report does that.
-            let work = async {
-                let Ok(pusher) = pusher(&runtime, &at).await else {
-                    return;
-                };
-                while told(&pusher, accepted).await {
-                    accepted += 1;
-                }
-            };
-            tokio::select! {
-                biased;
-                changed = place.changed() => {
-                    changed.unwrap();
-                    continue;
-                }
-                () = work => {}
-            }
-            place.changed().await.unwrap();
-        }
-    });
-    let uploads = proton("deliver", world.port, "up", messages);
-    let uploads = uploads.ready(Ready::Started).spawn().await.unwrap();
-
-    let deaths = kills + crashes;
-    let mut forgotten = 0;
-    for death in 1..=deaths {
-        let enough = death * messages / (deaths + 2);
-        let busy = eventually(|| world.peer.distinct() >= enough, PATIENCE).await;
-        assert!(busy, "{} before death {death}", world.peer.distinct());
-        // The broker dies in the middle, with gateways before and after it.
-        if death % 2 == 0 && death / 2 <= crashes {
-            world.rabbit.crash_and_return().await;
-            // It writes acknowledgements down when it has nothing else to do, so it delivers again what it was told before.
-            forgotten += world.peer.distinct();
-        } else {
-            gateway.process.kill().unwrap();
-            gateway = world.gateway().await;
-            moved.send(gateway.weida.clone()).unwrap();
-        }
-    }
-    let all = || world.peer.distinct() == messages;
-    assert!(eventually(all, PATIENCE).await, "{}", world.peer.distinct());
-    let sent = uploads.line(&messages.to_string(), PATIENCE * 4).await;
-    assert!(sent.is_some(), "{:?}", uploads.stderr());
-    moved.send(String::new()).unwrap();
-    let accepted = timeout(PATIENCE, pushing.join_next()).await.unwrap();
-    let accepted: usize = accepted.unwrap().unwrap();
-    assert!(accepted > 0);
-    gateway.law_holds().await;
-    gateway.process.stop(PATIENCE).await.unwrap();
-
-    let client = world.rabbit.client().await;
-    let up = numbers(&client, "up").await;
-    assert_eq!(up, (0..messages).collect(), "from the 1.0 client");
-    let down = numbers(&client, "down").await;
-    assert!((0..accepted).all(|it| down.contains(&it)), "from weida");
-    assert!(client.is_settled("in").await);
-    let copies: u32 = world.peer.seen().values().sum();
-    let again = usize::try_from(copies).unwrap() - messages;
-    let most = deaths * 128 + forgotten;
-    assert!(
-        again <= most,
-        "{again} came twice, a prefetch for each death and what the broker forgot is {most}"
-    );
-    report(
-        "AMQP: messages each way over deaths of gateway and broker; came twice",
-        &format!("{messages}, {kills} and {crashes}; {again}"),
-    );
-}
-
 /// What a gateway beside one broker has to do besides moving messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn amqp_joined_4_amqp_joined_18_amqp_joined_20_amqp_joined_23_amqp_joined_24() {
     let mut world = World::start().await;
     let client = world.rabbit.client().await;
-    for queue in ["in", "down", "up"] {
-        client.queue(queue).await;
-    }
     scenario_18_scenario_23_names_and_traces_cross_unchanged(&world, &client).await;
     scenario_24_poison_goes_where_the_queue_says(&world, &client).await;
-    let gateway = world.gateway().await;
+    let queues = joined::Queues(world.rabbit.port, &client);
+    crate::beside::scenario_24_poison_is_kept_and_replayed(&queues).await;
+    let gateway = world.gateway("").await;
     scenario_20_a_refusal_is_the_protocols_own_and_written_down(&world).await;
+    joined::s8_32_the_proved_peer_is_named_to_the_broker(&gateway, &client).await;
     scenario_4_a_broker_that_hangs_is_no_running_one(&mut world, &gateway, &client).await;
+}
+
+/// The same broker with full routes, with a narrow one, and as a leg of a long way.
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp_scenario_2_amqp_joined_5_amqp_joined_6_amqp_joined_16() {
+    let world = World::start().await;
+    let client = world.rabbit.client().await;
+    let queues = joined::Queues(world.rabbit.port, &client);
+    crate::beside::scenario_5_scenario_6_full_routes_outlast_an_outage(&queues).await;
+    joined::scenario_16_a_prefetch_of_one_is_never_exceeded(&world, &client).await;
+    crate::nats::scenario_2_the_whole_chain_keeps_order_and_headers(&world.rabbit).await;
 }
 
 /// Routes of one broker on top of a configuration without listeners.

@@ -71,16 +71,16 @@ async fn scenario_5_spilled_messages_outlive_a_kill_and_arrive_in_order() {
 }
 
 /// A weida peer that takes everything but what it is told to choke on, and says so.
-struct Choosy {
-    chokes: Arc<AtomicBool>,
+pub(crate) struct Choosy {
+    pub(crate) chokes: Arc<AtomicBool>,
     taken: Arc<Mutex<Vec<Vec<u8>>>>,
-    url: String,
+    pub(crate) url: String,
     _binding: weida::Binding,
     _reading: JoinSet<()>,
 }
 
 impl Choosy {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/in").unwrap();
@@ -121,7 +121,7 @@ impl Choosy {
         }
     }
 
-    fn taken(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn taken(&self) -> Vec<Vec<u8>> {
         self.taken.lock().unwrap().clone()
     }
 }

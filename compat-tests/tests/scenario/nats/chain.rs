@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use serde_json::json;
 use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_core::TraceContext;
 use weida_testkit::{NatsServer, NatsVersion, eventually_some};
 
 use super::{Other, pusher, runtime};
 use crate::rabbit::Rabbit;
+use crate::sockets::Socket;
 use crate::world::{Gateway, PATIENCE, admin_port, finish, is_long};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -64,14 +66,12 @@ async fn nats_scenario_2_a_chain_of_hops_keeps_order_and_headers() {
     second.law_holds().await;
 }
 
-/// The whole chain: MQTT, weida, an exchange with its queue, a stream. Each leg has a gateway of its own, as one that met its own mark would take
+/// The whole chain: MQTT, weida, an exchange with its queue, a stream, a ZeroMQ socket. Each leg has a gateway of its own, as one that met its own mark would take
 /// it for a loop.
-#[tokio::test(flavor = "multi_thread")]
-async fn amqp_scenario_2_the_whole_chain_keeps_order_and_headers() {
+pub(crate) async fn scenario_2_the_whole_chain_keeps_order_and_headers(rabbit: &Rabbit) {
     let server = NatsServer::start(NatsVersion::Current).await;
     let other = Other::at(&server).await;
     other.stream("PLANT", &["plant.>"]).await;
-    let rabbit = Rabbit::start().await;
     rabbit.client().await.exchange("chain", "#").await;
     let broker = format!(
         "[gateway]\ndata_dir = \"data\"\n[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\nurl = \"{}\"\n",
@@ -122,9 +122,57 @@ bind = "127.0.0.1:{}"
     travel(&first, &other, 3).await;
     second.law_holds().await;
     third.law_holds().await;
+    to_a_socket(&server, &other).await;
 }
 
-/// Takes what MQTT clients publish to the next gateway.
+/// The last leg: libzmq gets what the stream has, in its order. Its messages have no headers.
+async fn to_a_socket(server: &NatsServer, other: &Other) {
+    let fourth = Gateway::run(&format!(
+        r##"
+[gateway]
+data_dir = "data"
+[[broker]]
+name = "n"
+protocol = "nats"
+url = "{}"
+[[listen]]
+name = "out"
+protocol = "zmq"
+bind = "tcp://127.0.0.1:0"
+pattern = "push"
+auth = ["anonymous"]
+[[route]]
+name = "out"
+from = {{ broker = "n", stream = "PLANT", consumer = "weida", provision = "ensure" }}
+to = {{ socket = "out" }}
+delivery = "at-most-once"
+ordering = "total"
+[[grant]]
+who = ["anonymous"]
+listen = "out"
+subscribe = [""]
+[admin]
+bind = "127.0.0.1:{}"
+"##,
+        server.url(),
+        admin_port()
+    ))
+    .await;
+    let at = format!("tcp://{}", fourth.address("out").await);
+    let mut socket = Socket::open(&json!({ "type": "PULL", "connect": [at] })).await;
+    let kept = other.all("PLANT", other.kept("PLANT").await).await;
+    let numbers = kept
+        .iter()
+        .map(|it| serde_json::from_slice(&it.payload).unwrap());
+    socket.begin(&json!({ "receive": kept.len() }));
+    assert_eq!(
+        socket.end().await.unwrap(),
+        json!(numbers.collect::<Vec<u32>>())
+    );
+}
+
+/// Takes what MQTT clients publish to the next gateway. A receipt would not keep the order: two transfers that a transport holds may
+/// be read either way round. [weida BR-11]
 async fn from_mqtt(next: &Gateway) -> Gateway {
     Gateway::run(&format!(
         r##"
@@ -139,6 +187,8 @@ auth = ["anonymous"]
 name = "chain"
 from = {{ listen = "mqtt", filter = "line/#" }}
 to = {{ weida = "{}/chain", pattern = "push", topic = "{{rest}}" }}
+ack_on = "accepted"
+attempt_timeout = "30s"
 ordering = "per-key"
 [[grant]]
 who = ["anonymous"]

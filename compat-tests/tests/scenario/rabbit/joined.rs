@@ -1,0 +1,91 @@
+//! RabbitMQ in the scenarios that it shares with other brokers, and its window. [gateway 17]
+
+use std::time::Duration;
+
+use lapin::types::AMQPValue;
+use tokio::time::sleep;
+use weida_testkit::eventually;
+
+use super::{Client, World, beside};
+use crate::at_least_once::Peer;
+use crate::beside::Keeper;
+use crate::links::proved_push;
+use crate::world::{Gateway, PATIENCE};
+
+/// The port of a broker, and a client there.
+pub(super) struct Queues<'a>(pub(super) u16, pub(super) &'a Client);
+
+impl Keeper for Queues<'_> {
+    const PROTOCOL: &'static str = "amqp091";
+    const SCHEME: &'static str = "amqp";
+
+    fn port(&self) -> u16 {
+        self.0
+    }
+
+    fn source(place: &str) -> String {
+        format!(r#"{{ broker = "b", queue = "{place}" }}"#)
+    }
+
+    fn sink(place: &str) -> String {
+        format!(r#"{{ broker = "b", exchange = "", routing_key = "{place}" }}"#)
+    }
+
+    async fn make(&self, place: &str) {
+        self.1.queue(place).await;
+    }
+
+    async fn put(&self, place: &str, payload: &str) {
+        self.1.put(place, payload).await;
+    }
+
+    async fn payloads(&self, place: &str) -> Vec<String> {
+        let all = self
+            .1
+            .take_many(place, self.1.ready(place).await as usize)
+            .await;
+        all.iter()
+            .map(|it| String::from_utf8_lossy(&it.data).into())
+            .collect()
+    }
+}
+
+/// With a prefetch of one the broker has all others until the first has arrived, and they come in their order.
+pub(super) async fn scenario_16_a_prefetch_of_one_is_never_exceeded(
+    world: &World,
+    client: &Client,
+) {
+    client.queue("narrow").await;
+    client.put_numbers("narrow", 20).await;
+    let mut peer = Peer::start().await;
+    peer.leave().await;
+    let route = format!(
+        r#"
+[[route]]
+name = "narrow"
+from = {{ broker = "rabbit", queue = "narrow", prefetch = 1 }}
+to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.count" }}"#,
+        peer.fingerprint, peer.address
+    );
+    let gateway = beside(world, &route).await;
+    let received = r#"weida_gateway_route_received_total{route="narrow"}"#;
+    gateway.metric_reaches(received, 1.0).await;
+    // Time for a second one to come.
+    sleep(Duration::from_millis(200)).await;
+    assert_eq!(client.ready("narrow").await, 19);
+    peer.come_back().await;
+    assert!(eventually(|| peer.distinct() == 20, PATIENCE).await);
+    assert_eq!(peer.order(), (0..20).collect::<Vec<_>>());
+}
+
+/// In a header, and not as `user-id`, which the broker compares with our login. [weida S8-32]
+pub(super) async fn s8_32_the_proved_peer_is_named_to_the_broker(
+    gateway: &Gateway,
+    client: &Client,
+) {
+    let proved = AMQPValue::LongString(proved_push(gateway).await.into());
+    let properties = client.take("down").await.properties;
+    let headers = properties.headers().clone().unwrap();
+    assert_eq!(headers.inner().get("x-weida-peer"), Some(&proved));
+    assert_eq!(*properties.user_id(), None);
+}
