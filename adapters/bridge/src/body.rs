@@ -35,6 +35,7 @@ type Source = Pin<Box<dyn Stream<Item = Result<Bytes, DropCause>> + Send>>;
 pub struct Streaming {
     above_bytes: usize,
     places: Arc<Semaphore>,
+    max_places: usize,
     ledger: Arc<Ledger>,
 }
 
@@ -45,6 +46,7 @@ impl Streaming {
         Self {
             above_bytes,
             places: Arc::new(Semaphore::new(places)),
+            max_places: places,
             ledger,
         }
     }
@@ -53,6 +55,12 @@ impl Streaming {
     #[must_use]
     pub const fn above_bytes(&self) -> usize {
         self.above_bytes
+    }
+
+    /// How many bodies are on their way.
+    #[must_use]
+    pub fn under_way(&self) -> usize {
+        self.max_places - self.places.available_permits()
     }
 
     /// A place for one body. Nobody waits for one: without it the message is held whole, like any other.

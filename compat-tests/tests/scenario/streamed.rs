@@ -340,6 +340,8 @@ async fn slow_senders_never_have_all_places_of_a_route() {
     let world = World::start("in_flight = 2").await;
     let mut first = world.proton("send", &["go:4"]).await;
     let begun = world.pulled().await;
+    let flows = r#"weida_gateway_route_state{route="up",state="flowing"}"#;
+    world.gateway.metric_reaches(flows, 1.0).await;
     let second = world.proton("send", &["go:4"]).await;
     assert!(second.line("half", PATIENCE).await.is_some());
     let third = world.proton("send", &["3"]).await;

@@ -351,7 +351,9 @@ impl RouteHandle {
             return (RouteState::Broken, Some(refusing.as_str()));
         }
         let row = parts.ledger.snapshot();
-        if parts.stats.is_silent() && row.in_flight + row.queued > 0 {
+        // Nobody can answer a body that is still passing.
+        let passing = self.streaming().map_or(0, Streaming::under_way) as u64;
+        if parts.stats.is_silent() && row.in_flight + row.queued > passing {
             return (
                 RouteState::Retrying,
                 Some("the destination does not answer within attempt_timeout"),
@@ -385,7 +387,7 @@ impl RouteHandle {
             .stats
             .last_success()
             .is_some_and(|at| at + FLOWING >= since_start);
-        if flows {
+        if flows || passing > 0 {
             (RouteState::Flowing, None)
         } else {
             (RouteState::Idle, None)
