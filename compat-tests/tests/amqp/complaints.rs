@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use weida_bridge::{MemoryFabric, Outcome};
+use weida_amqp::amqp091::{BrokerState, Secret};
+use weida_bridge::{MemoryFabric, Outcome, Reach};
 use weida_testkit::{TcpRelay, eventually};
 
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, World, broker, source};
+use crate::world::{PATIENCE, World, broker, sink, source};
 
 /// Two routes read one queue and are busy for longer than heartbeats may miss; then their connection is cut.
 pub(crate) async fn amqp_20_05_amqp_20_06_amqp_20_14_busy_routes_stay_and_come_back(
@@ -76,4 +77,52 @@ pub(crate) async fn amqp_20_10_a_requeue_concerns_one_delivery(rabbit: &Rabbit, 
     world.stop().await;
     assert!(client.is_settled("back").await);
     assert_eq!(probe.seen(), 11);
+}
+
+/// A queue that is denied and an exchange that is missing break their own routes, and nothing is made for them. Then an operator changes
+/// the password and closes our connections: the new one is read without a restart. The broker has one queue. [amqp 16] [amqp 20.16] [weida S17-31]
+pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabbit, queue: &str) {
+    rabbit.ctl(&["add_user", "narrow", "old"]).await;
+    rabbit
+        .ctl(&["set_permissions", "narrow", ".*", ".*", "^open$"])
+        .await;
+    let client = rabbit.client().await;
+    client.queue("open").await;
+    let password = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&password, "old").unwrap();
+    let mut narrow = broker(&rabbit.url());
+    narrow.user_name = "narrow".into();
+    narrow.password = Secret::File(password.path().to_owned());
+    let fabric = MemoryFabric::new();
+    let open = fabric.add_ingress("open", Outcome::Receipt);
+    fabric.add_ingress(queue, Outcome::Receipt);
+    let _gone = fabric.add_egress("gone", 1);
+    let world = World::begin(
+        narrow,
+        fabric,
+        vec![source("open"), source(queue)],
+        vec![sink("gone")],
+    );
+    for (route, words) in [(queue, "does not allow"), ("gone", "no such")] {
+        let says = || matches!(world.fabric.reach_of(route), Some(Reach::Broken(why)) if why.contains(words));
+        assert!(eventually(says, PATIENCE).await, "{route}");
+    }
+    world.here("open").await;
+    rabbit.ctl(&["change_password", "narrow", "new"]).await;
+    rabbit
+        .ctl(&["close_all_user_connections", "narrow", "rotated"])
+        .await;
+    assert!(
+        eventually(
+            || world.metrics.status().state == BrokerState::Broken,
+            PATIENCE
+        )
+        .await
+    );
+    std::fs::write(&password, "new").unwrap();
+    let queues = rabbit.ctl(&["list_queues", "--silent", "name"]).await;
+    assert_eq!(queues.lines().count(), 2, "{queues}");
+    client.put("open", "1").await;
+    timeout(PATIENCE, open.next()).await.unwrap();
+    world.stop().await;
 }

@@ -1,7 +1,6 @@
 //! RabbitMQ as a child with its own epmd, Debian's or the newer one, and a client that looks at its queues.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -103,10 +102,10 @@ impl Rabbit {
         Client::connect(self.port).await
     }
 
-    /// Runs `rabbitmqctl` against this very broker.
-    pub(crate) async fn ctl(&self, args: &[&str]) {
+    /// Runs `rabbitmqctl` against this very broker; what it prints.
+    pub(crate) async fn ctl(&self, args: &[&str]) -> String {
         let mut command = tokio::process::Command::new(self.programs.join("rabbitmqctl"));
-        command.args(args).stdout(Stdio::null());
+        command.args(args);
         for (key, value) in environment(
             self.folder.path(),
             self.port,
@@ -115,7 +114,9 @@ impl Rabbit {
         ) {
             command.env(key, value);
         }
-        assert!(command.status().await.unwrap().success(), "{args:?}");
+        let ended = command.output().await.unwrap();
+        assert!(ended.status.success(), "{args:?}: {ended:?}");
+        String::from_utf8(ended.stdout).unwrap()
     }
 }
 

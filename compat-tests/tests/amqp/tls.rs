@@ -78,6 +78,7 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     ] {
         is_refused(refused, why, words).await;
     }
+    crate::complaints::amqp_16_amqp_20_16_rights_and_passwords_change(&rabbit, "a14").await;
 }
 
 /// No word of AMQP is said here, so OpenSSL stands in for a broker that would have to start twice more. [amqp 21 A-14]

@@ -50,7 +50,14 @@ impl World {
     async fn start() -> Self {
         let rabbit = Rabbit::start().await;
         let client = rabbit.client().await;
-        for queue in ["in", "down", "up"] {
+        // Classic ones are read through a crash in the tests of the adapter. [amqp 21 A-3]
+        let mut quorum = FieldTable::default();
+        quorum.insert(
+            "x-queue-type".into(),
+            AMQPValue::LongString("quorum".into()),
+        );
+        client.queue_with("in", quorum).await;
+        for queue in ["down", "up"] {
             client.queue(queue).await;
         }
         Self {
