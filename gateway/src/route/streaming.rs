@@ -13,10 +13,13 @@ const MAX_BODIES: usize = 8;
 
 /// `None` where an end, or something that the route was told to do, needs whole messages.
 pub(super) fn of(config: &RouteConfig, parts: &RouteParts) -> Option<Streaming> {
-    let end = match (&config.from, &config.to, config.route.pattern) {
-        (End::Foreign(ForeignEnd::Address(end)), End::Weida(_), Pattern::Push)
-        | (End::Weida(_), End::Foreign(ForeignEnd::Address(end)), Pattern::Pull) => end,
+    let foreign = match config.route.pattern {
+        Pattern::Push if config.to.weida().is_some() => &config.from,
+        Pattern::Pull if config.from.weida().is_some() => &config.to,
         _ => return None,
+    };
+    let End::Foreign(ForeignEnd::Address(end)) = foreign else {
+        return None;
     };
     let keeps = parts.kept.spool.is_some()
         || parts.kept.history.is_some()
