@@ -93,7 +93,9 @@ impl Session {
         keeper: Keeper,
         open: Share,
     ) -> Self {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
+        // Operators end sessions by number: one from before a restart must not be somebody else's.
+        static NUMBERS: std::sync::LazyLock<AtomicU64> =
+            std::sync::LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 32)));
         Self {
             number: NUMBERS.fetch_add(1, Ordering::Relaxed),
             key,

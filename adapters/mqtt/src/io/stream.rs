@@ -28,6 +28,15 @@ impl Stream {
         matches!(self, Self::Plain(_) | Self::Unix(_))
     }
 
+    /// Lets TCP acknowledge what comes without waiting for an answer to carry that. A client that says its first words in several
+    /// writes may send the next one only then.
+    pub(crate) fn acknowledge_at_once(&self) {
+        #[cfg(target_os = "linux")]
+        if let Self::Plain(socket) = self {
+            let _: io::Result<()> = socket2::SockRef::from(socket).set_tcp_quickack(true); // else 40 ms later
+        }
+    }
+
     /// The certificate whose key the client proved, when it showed one.
     pub(crate) fn certificate(&self) -> Option<ClientCertificate> {
         match self {

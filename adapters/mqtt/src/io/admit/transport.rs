@@ -63,6 +63,7 @@ impl<I: Intakes> Opening<'_, I> {
                 .proxy_from
                 .contains(&balancer.ip().to_canonical())
         {
+            stream.acknowledge_at_once();
             from = Caller::Net(self.proxied(&mut stream, balancer).await?);
         }
         let entered = host.gate.enter(from.ip(), Instant::now());
@@ -83,6 +84,7 @@ impl<I: Intakes> Opening<'_, I> {
             }
         };
         if host.tls.is_some() || host.config.websocket.is_some() {
+            stream.acknowledge_at_once();
             stream = tokio::select! {
                 biased;
                 // In a box: a handshake needs more room than all the rest of a login.
@@ -179,11 +181,13 @@ impl<I: Intakes> Opening<'_, I> {
 
     /// Reads until a packet is whole.
     pub(super) async fn next_event(&mut self, stream: &mut Stream) -> Result<Event, Option<No>> {
+        let mut has_read = false;
         loop {
             let now = Instant::now().into_std();
             match self.connection.receive(&mut self.read.bytes, now) {
                 Ok(Some(event)) => return Ok(event),
-                Ok(None) => {}
+                Ok(None) if has_read => stream.acknowledge_at_once(),
+                Ok(None) => has_read = true,
                 Err(violation) => {
                     self.host.metrics.malformed(violation.rule());
                     let reason = violation.reason_code();
