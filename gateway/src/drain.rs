@@ -61,7 +61,7 @@ pub struct DrainReport {
     pub settled: u64,
     /// Messages that wait in the store for the next start.
     pub spooled: u64,
-    /// Of the unsettled ones, those of at-least-once routes: their sources were not answered, and have them still.
+    /// Of the unsettled ones, those of at-least-once routes from foreign ends: their sources were not answered, and have them still.
     pub requeued: u64,
     /// Messages lost with a cause, over the whole life.
     pub dropped: u64,

@@ -541,10 +541,7 @@ impl State {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for route in self.routes.load().iter() {
-            totals.add(
-                &route.parts().ledger.snapshot(),
-                route.config().route.delivery,
-            );
+            totals.add(&route.parts().ledger.snapshot(), route);
         }
         totals
     }
@@ -580,7 +577,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, row: &LedgerSnapshot, delivery: DeliveryClass) {
+    fn add(&mut self, row: &LedgerSnapshot, route: &RouteHandle) {
         self.received += row.received;
         self.delivered += row.delivered;
         self.set_aside += row.filtered + row.expired + row.dead_lettered.total();
@@ -589,7 +586,9 @@ impl Totals {
         let unsettled = (row.in_flight + row.queued).saturating_sub(row.shelved);
         self.unsettled += unsettled;
         self.spooled += row.shelved;
-        if delivery == DeliveryClass::AtLeastOnce {
+        // A weida pusher may have let go with its receipt.
+        let config = route.config();
+        if config.route.delivery == DeliveryClass::AtLeastOnce && config.from.foreign().is_some() {
             self.owed += unsettled;
         }
     }
