@@ -5,6 +5,8 @@ A body is blocks of 64 KiB, each its number in eight bytes and then zeros.
     send      MIB            sends so much, and prints the outcome
               abort:MIB      sends half, prints `half`, and aborts when it reads a line
               go:MIB         the same, but sends the rest then
+              beside:MIB     the same, with a whole message of 4 MiB on another link instead of the pause
+              crowded:MIB    sends so much beside 31 sessions that say nothing
     receive   accept         prints how many bytes came, or `aborted`
               release        the same, and gives the message back
               leave          ends after 2 MiB without a word
@@ -41,11 +43,21 @@ def until(condition):
 def send(tag, step):
     how, _, size = step.rpartition(":")
     blocks = int(size) * 16
-    until(lambda: link.credit)
+    idle = [connection.session() for _ in range(31 if how == "crowded" else 0)]
+    for other in idle:
+        other.open()
+    until(lambda: link.credit and all(other.state & Endpoint.REMOTE_ACTIVE for other in idle))
     delivery = link.delivery(str(tag))
     link.stream(Message(subject="large", content_type="video/mp4").encode() + DATA + struct.pack(">I", blocks * BLOCK))
     for number in range(blocks):
-        if how and number == blocks // 2:
+        if how == "beside" and number == blocks // 2:
+            other = session.sender("beside")
+            other.target.address = address
+            other.open()
+            until(lambda: other.credit)
+            whole = other.send(Message(subject="large", inferred=True, body=b"".join(map(block, range(64)))))
+            until(lambda: not whole.pending)
+        if how in ("abort", "go") and number == blocks // 2:
             print("half", flush=True)
             sys.stdin.readline()
             if how == "abort":

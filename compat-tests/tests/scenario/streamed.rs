@@ -372,3 +372,17 @@ async fn a_drain_finishes_bodies_that_are_begun() {
     assert!(sender.line("accepted", PATIENCE).await.is_some());
     assert!(reader.line("6291456", PATIENCE).await.is_some());
 }
+
+/// The puller reads one transfer after the other, and the client's links and sessions share what may be on its way.
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp_4_a_body_waits_for_nothing_else_of_its_own_client() {
+    let world = World::start("").await;
+    let proton = world.proton("send", &["beside:8", "crowded:6"]).await;
+    for bytes in [8 * MIB, 4 * MIB, 6 * MIB] {
+        let mut transfer = world.pulled().await;
+        assert_eq!(read(&mut transfer).await, Some(bytes));
+        accept(&transfer, bytes).await;
+    }
+    said(proton, &["accepted", "accepted"]).await;
+    world.counted(3.0, 0.0).await;
+}

@@ -296,9 +296,10 @@ impl Inlets {
         }
     }
 
-    /// Bytes of messages without an outcome.
+    /// Bytes of messages without an outcome. While a body is coming one more message is not counted: it may wait behind that body, which
+    /// needs the windows to come to its end.
     pub(crate) fn held_bytes(&self) -> usize {
-        self.held_bytes + self.pipes.bytes()
+        self.held_bytes.saturating_sub(self.pipes.beside_bytes()) + self.pipes.bytes()
     }
 
     /// How many messages have no end yet.

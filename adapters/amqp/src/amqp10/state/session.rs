@@ -123,7 +123,8 @@ impl Session {
             self.window = window_of(room, self.largest, self.max_window);
             self.expected = self.largest;
             self.largest = 0;
-            self.incoming_window = self.window;
+            // What was granted may be on its way already.
+            self.incoming_window = self.incoming_window.max(self.window);
             self.say(&Performative::Flow(self.flow()), out);
         }
     }

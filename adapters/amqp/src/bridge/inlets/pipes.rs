@@ -3,7 +3,7 @@
 //! The loop of the connection writes and never waits. What no route has read counts as held, so that session windows stay closed: that is
 //! the bound of all pipes together.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,10 +24,13 @@ use crate::bridge::message::ENCODED;
 /// A piece of this size grows no more. Buffers that grow to a MiB leave the allocator with many times that.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The bodies that are coming, at most one on a link.
+/// The body that is coming, and what is unread of earlier ones. One comes at a time: links share their windows, so a body that nobody
+/// reads yet would stop the one that its reader waits for.
 #[derive(Default)]
 pub(super) struct Pipes {
-    open: BTreeMap<LinkId, Writer>,
+    open: Option<(LinkId, Writer)>,
+    /// The largest message of its route.
+    max_bytes: usize,
     level: Arc<Level>,
 }
 
@@ -71,7 +74,11 @@ impl Inlets {
         let Some(inlet) = self.lanes.get(&(link, 0)).map(|lane| &lane.inlet) else {
             return;
         };
-        let Some(place) = inlet.streaming.as_ref().and_then(|it| it.place()) else {
+        let streaming = inlet
+            .streaming
+            .as_ref()
+            .filter(|_| self.pipes.open.is_none());
+        let Some(place) = streaming.and_then(|it| it.place()) else {
             return;
         };
         let Some(mut delivery) = connection.take_beginning(link) else {
@@ -98,7 +105,8 @@ impl Inlets {
             body: place.body(length, Reader(Arc::clone(&pipe))),
             is_encoded: unpacker.is_encoded(),
         };
-        self.pipes.open.insert(link, Writer(pipe, unpacker));
+        self.pipes.open = Some((link, Writer(pipe, unpacker)));
+        self.pipes.max_bytes = inlet.config.route.max_message_bytes;
         let then = Then::More;
         self.part(link, Part { bytes, then });
         self.park((link, 0), delivery, Some(streamed), now);
@@ -106,7 +114,8 @@ impl Inlets {
 
     /// More of such a message came. Where its end is known already, that is passed over.
     pub(crate) fn part(&mut self, link: LinkId, part: Part) {
-        let Some(Writer(pipe, unpacker)) = self.pipes.open.get_mut(&link) else {
+        let open = self.pipes.open.as_mut().filter(|(on, _)| *on == link);
+        let Some((_, Writer(pipe, unpacker))) = open else {
             return;
         };
         let mut state = pipe.state();
@@ -142,6 +151,15 @@ impl Pipes {
         self.level.bytes.load(SeqCst)
     }
 
+    /// Bytes that may be held beside a body that is coming.
+    pub(super) const fn beside_bytes(&self) -> usize {
+        if self.open.is_some() {
+            self.max_bytes
+        } else {
+            0
+        }
+    }
+
     /// Whether they are fewer than when this was asked before; wakes when they are.
     pub(super) fn fell(&self, cx: &Context<'_>) -> bool {
         self.level.connection.register(cx.waker());
@@ -150,7 +168,7 @@ impl Pipes {
 
     /// Nothing more comes on this link.
     pub(super) fn close(&mut self, link: LinkId) {
-        self.open.remove(&link);
+        self.open.take_if(|(on, _)| *on == link);
     }
 }
 
