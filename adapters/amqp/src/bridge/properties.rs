@@ -203,8 +203,8 @@ impl Spelling {
                 push("tracestate", state);
             }
         }
-        if let Some(peer) = &envelope.peer {
-            push(PEER, &peer.to_string());
+        if let Some(peer) = envelope.peer_text() {
+            push(PEER, &peer);
         }
         if !envelope.via.is_empty() {
             push(VIA, &envelope.via.to_string());
