@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -195,9 +196,7 @@ impl Sink {
             if stopping.is_some() && confirming.is_empty() && again.is_empty() && pending == 0 {
                 return Ok(());
             }
-            let room = again.is_empty()
-                && self.unconfirmed.len() < usize::from(self.config.in_flight)
-                && pending < self.config.max_pending_replies;
+            let room = again.is_empty() && self.has_room(answers.as_ref());
             let oldest = self.unconfirmed.values().map(|it| it.since).min();
             let late = oldest.map(|since| since + self.config.attempt_timeout);
             let due = answers.as_mut().and_then(|it| it.pending.next_due());
@@ -219,6 +218,10 @@ impl Sink {
                 }
                 Some((id, answer)) = confirming.next(), if !confirming.is_empty() => {
                     self.confirmed(id, answer, answers)?;
+                    // One word of the broker confirms many.
+                    while let Some(Some((id, answer))) = confirming.next().now_or_never() {
+                        self.confirmed(id, answer, answers)?;
+                    }
                 }
                 answer = next(answers), if answers.is_some() => match answer {
                     Some(Ok(delivered)) => {
@@ -233,11 +236,7 @@ impl Sink {
                 },
                 delivery = self.deliveries.next(), if stopping.is_none() && !blocked && room => {
                     match delivery {
-                        Some(delivery) => {
-                            if let Some(id) = self.take(delivery, answers) {
-                                self.send(id, channel, &confirming);
-                            }
-                        }
+                        Some(first) => self.send_all(first, channel, &confirming, answers),
                         // The route ended.
                         None => stopping = Some(Instant::now() + drain),
                     }
@@ -255,6 +254,30 @@ impl Sink {
                         return Err(Fault::Silent);
                     }
                 }
+            }
+        }
+    }
+
+    fn has_room(&self, answers: Option<&Answers>) -> bool {
+        self.unconfirmed.len() < usize::from(self.config.in_flight)
+            && answers.map_or(0, |it| it.pending.len()) < self.config.max_pending_replies
+    }
+
+    /// Publishes a delivery and those that wait behind it, so that they leave in one write.
+    fn send_all(
+        &mut self,
+        first: Delivery,
+        channel: &Channel,
+        confirming: &Confirming,
+        answers: &mut Option<Answers>,
+    ) {
+        let (mut next, mut behind) = (Some(first), 0..self.deliveries.queued());
+        while let Some(delivery) = next.take() {
+            if let Some(id) = self.take(delivery, answers) {
+                self.send(id, channel, confirming);
+            }
+            if behind.next().is_some() && self.has_room(answers.as_ref()) {
+                next = self.deliveries.try_next();
             }
         }
     }
