@@ -55,7 +55,7 @@ use self::draft::unless;
 pub use self::draft::{Draft, Retired};
 use self::endpoints::Held;
 use self::extension::Stamp;
-use self::outbound::{PublishFoot, PushFoot, RefusalWatch, RequestFoot};
+use self::outbound::{PublishFoot, PushFoot, Pushing, RefusalWatch, RequestFoot};
 use self::pump::{Feed, PullPump, ReplyPump, SubscribePump};
 use self::relay::Relay;
 use self::table::{Dialled, Endpoint, Entry, Feeding, Table};
@@ -418,13 +418,13 @@ impl<'a> Builder<'a> {
                     true => AckOn::Receipt,
                     false => config.route.ack_on,
                 };
-                let foot = Relay::new(PushFoot {
+                let foot = Relay::new(Pushing(Arc::new(PushFoot {
                     pusher,
                     stamp,
                     presence,
                     ack_on,
                     watch,
-                });
+                })));
                 entry.stand_on(&foot);
                 policy::waiting(handle.parts(), handle.terms(), foot)
             }

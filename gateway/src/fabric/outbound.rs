@@ -91,7 +91,7 @@ pub(super) struct PushFoot {
 }
 
 impl PushFoot {
-    async fn push(self, attempt: &Attempt) -> Answer {
+    async fn push(&self, attempt: &Attempt) -> Answer {
         let envelope = &attempt.envelope;
         let meta = match self.stamp.meta(envelope, Instant::now()) {
             Ok(meta) => meta.with_topic(envelope.topic.as_str()),
@@ -150,7 +150,9 @@ impl PushFoot {
         };
         let ended = match ordered {
             None => delivery.settled().await.map(|()| Outcome::Receipt),
-            Some((cursors, level)) => heard(delivery, cursors, level, payload_bytes as u64).await,
+            Some((cursors, level)) => {
+                Box::pin(heard(delivery, cursors, level, payload_bytes as u64)).await
+            }
         };
         match ended {
             Ok(outcome) => Ok(outcome),
@@ -160,7 +162,11 @@ impl PushFoot {
     }
 }
 
-impl Service<Attempt> for PushFoot {
+/// A [`PushFoot`] as a service: the stack above clones it for each message.
+#[derive(Clone, Debug)]
+pub(super) struct Pushing(pub(super) Arc<PushFoot>);
+
+impl Service<Attempt> for Pushing {
     type Response = Outcome;
     type Error = FabricError;
     type Future = BoxFuture<'static, Answer>;
@@ -170,11 +176,10 @@ impl Service<Attempt> for PushFoot {
     }
 
     fn call(&mut self, attempt: Attempt) -> Self::Future {
-        let foot = self.clone();
+        let foot = Arc::clone(&self.0);
         Box::pin(async move {
-            let watch = foot.watch.clone();
             let answer = foot.push(&attempt).await;
-            watch.look(&answer);
+            foot.watch.look(&answer);
             answer
         })
     }
@@ -322,14 +327,18 @@ fn goodbye(
 /// Waits for what has not sent anything yet, as long as the destination is there.
 ///
 /// With every peer down the runtime waits for the redial inside `open`; an attempt must not look slow for that.
-async fn unless_away<T>(
+fn unless_away<T>(
     presence: &Presence,
     opening: impl Future<Output = T>,
-) -> Result<T, FabricError> {
-    tokio::select! {
-        biased;
-        opened = opening => Ok(opened),
-        () = presence.changed_from(true) => Err(FabricErrorKind::Away.into()),
+) -> impl Future<Output = Result<T, FabricError>> {
+    // In boxes that go at once: a message would carry their room until its receipt.
+    let opening = Box::pin(opening);
+    async move {
+        tokio::select! {
+            biased;
+            opened = opening => Ok(opened),
+            () = async { Box::pin(presence.changed_from(true)).await } => Err(FabricErrorKind::Away.into()),
+        }
     }
 }
 
