@@ -20,7 +20,7 @@ use super::ends::{self, Broker, COUNTED, PAYLOAD_BYTES};
 use super::gateway::Gateway;
 use super::peers::{self, PATIENCE, Receiver};
 
-/// Messages without an outcome at most; the script has the same.
+/// Messages without an outcome at most.
 const WINDOW: usize = 512;
 
 /// Whose library sends.
@@ -51,6 +51,7 @@ publish = ["bench"]
 name = "bench"
 from = {{ listen = "amqp", address = "bench", credit = {WINDOW} }}
 to = {{ weida = "{url}", pattern = "push" }}
+in_flight = {WINDOW}
 max_message_bytes = "{largest}""#
     );
     (Gateway::start(&more).await, at)
@@ -88,7 +89,7 @@ async fn flood(
     window: Duration,
 ) -> Result<f64, String> {
     match library {
-        Library::Proton => proton(&format!("amqp://127.0.0.1:{port}"), address, window).await,
+        Library::Proton => proton(&format!("127.0.0.1:{port}"), address, window).await,
         Library::Fe2o3 => {
             let accepted = Arrived::default();
             tokio::select! {
@@ -99,7 +100,7 @@ async fn flood(
     }
 }
 
-/// Sends what the script does, until a message is not accepted.
+/// Sends what proton's client does, until a message is not accepted.
 async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     stream.set_nodelay(true).unwrap();
@@ -129,10 +130,27 @@ async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
 }
 
 async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, String> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_flood.py");
-    let flood = Command::new("/usr/bin/python3")
-        .arg(script)
-        .args([url, address, &PAYLOAD_BYTES.to_string()])
+    let folder = tempfile::tempdir().unwrap();
+    let program = folder.path().join("proton");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/amqp/proton.c");
+    let mut cc = Command::new("cc");
+    cc.args(["-O2", "-Wall", "-Werror", "-o"])
+        .args([&program, &source]);
+    if !cc
+        .arg("-lqpid-proton")
+        .status()
+        .await
+        .is_ok_and(|it| it.success())
+    {
+        return Err("proton's client is not built: run compat-tests/install".to_owned());
+    }
+    let flood = Command::new(program)
+        .args([
+            url,
+            address,
+            &PAYLOAD_BYTES.to_string(),
+            &WINDOW.to_string(),
+        ])
         .arg(window.as_secs_f64().to_string())
         .kill_on_drop(true)
         .output();
