@@ -116,6 +116,7 @@ fn session(link: KeptLink) -> SessionInfo {
         filters: 1,
         queued: link.messages,
         queued_bytes: link.bytes,
+        ..SessionInfo::default()
     }
 }
 

@@ -398,7 +398,13 @@ impl State {
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionInfo> {
         let all = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        all.iter().flat_map(|sessions| sessions()).collect()
+        let mut all: Vec<_> = all.iter().flat_map(|sessions| sessions()).collect();
+        let tenants = self.configured.tenants.load();
+        for session in &mut all {
+            let tenant = session.listener.as_deref().and_then(|it| tenants.get(it));
+            session.tenant = tenant.map(ToString::to_string);
+        }
+        all
     }
 
     /// Who can drop the connection to a broker.

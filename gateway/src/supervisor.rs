@@ -302,6 +302,7 @@ async fn run(
     tracer.configure(config.telemetry.otlp.as_ref());
     exports.spawn(tracer.export(name, exports.token().clone()));
     fabric.start(&mut sources, &mut dials);
+    state.show_clients(fabric.roster());
     state.set_pressure(fabric.pressure());
     let memory = config.limits.memory.map(ArcSwap::from_pointee);
     let memory = memory.map(Arc::new);

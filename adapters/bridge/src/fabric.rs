@@ -21,6 +21,7 @@ use crate::ledger::Ledger;
 use crate::outcome::{DropCause, Outcome, Refusal};
 use crate::pressure::Pressure;
 use crate::refused::TurnedAway;
+use crate::roster::Roster;
 use crate::route::{Direction, RouteId};
 
 mod deliveries;
@@ -84,6 +85,11 @@ pub trait Fabric: Send + Sync + fmt::Debug + 'static {
     /// How short the process is of memory, for an adapter that keeps something for others.
     fn pressure(&self) -> Pressure {
         Pressure::default()
+    }
+
+    /// Where listeners enter their clients, unless they have a table of sessions to show. By default nobody looks at it.
+    fn roster(&self) -> Roster {
+        Roster::default()
     }
 
     /// Whether anybody takes what an ingress route brings now, for an adapter that asks its source only for what is wanted.

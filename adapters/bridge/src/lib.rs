@@ -82,6 +82,7 @@ pub mod outcome;
 pub mod pressure;
 pub mod refused;
 pub mod reserved;
+pub mod roster;
 pub mod route;
 pub mod scope;
 pub mod session;

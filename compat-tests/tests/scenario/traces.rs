@@ -66,6 +66,8 @@ impl Hop {
         };
         eventually_some(arrives, PATIENCE).await.unwrap();
         hop.reader.recv().await.unwrap();
+        let peers = crate::world::http_get(&hop.gateway.admin, "/api/v1/peers").await;
+        assert!(peers.contains(r#""subscriptions":1,"#), "{peers}");
         hop
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct Gateway {
     /// `weida://sha256:...@127.0.0.1:PORT`, without a path.
     pub(crate) weida: String,
     pub(crate) fingerprint: String,
-    admin: String,
+    pub(crate) admin: String,
 }
 
 impl Gateway {

@@ -619,8 +619,7 @@ fn session() -> SessionInfo {
         address: None,
         connected: true,
         filters: 1,
-        queued: 0,
-        queued_bytes: 0,
+        ..SessionInfo::default()
     }
 }
 

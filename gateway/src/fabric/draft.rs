@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::fabric::RouteFuture;
+use weida_bridge::roster::Roster;
 use weida_bridge::{
     Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, GatewayId, Ledger, Pressure,
     Reach, Refusal, RouteId, RouteService, Scope, TurnedAway,
@@ -347,6 +348,10 @@ impl Fabric for Draft {
 
     fn turned_away(&self, refused: &TurnedAway) {
         self.fabric.turned_away(refused);
+    }
+
+    fn roster(&self) -> Roster {
+        self.fabric.roster()
     }
 
     fn pressure(&self) -> Pressure {

@@ -41,6 +41,7 @@ use tower::util::MapResponse;
 use weida::{Admission, ClientTls, Publisher, Runtime};
 use weida_bridge::fabric::{RouteFuture, deliveries};
 use weida_bridge::metrics::RefusedCause;
+use weida_bridge::roster::Roster;
 use weida_bridge::{
     AckOn, Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, FabricErrorKind,
     GatewayId, Ledger, Pattern, Pressure, Reach, Refusal, RouteId, RouteService, Scope, TurnedAway,
@@ -94,6 +95,7 @@ pub struct GatewayFabric {
     /// What begins with the process.
     pending: Mutex<Vec<Task>>,
     pressure: Pressure,
+    roster: Roster,
 }
 
 /// What every configuration of the process is built on.
@@ -177,6 +179,7 @@ impl GatewayFabric {
             table: ArcSwap::from_pointee(table),
             pending: Mutex::new(tasks),
             pressure: Pressure::default(),
+            roster: Roster::default(),
         }))
     }
 
@@ -273,6 +276,10 @@ impl Fabric for GatewayFabric {
 
     fn turned_away(&self, refused: &TurnedAway) {
         self.ground.desk.tell(refused);
+    }
+
+    fn roster(&self) -> Roster {
+        self.roster.clone()
     }
 
     fn pressure(&self) -> Pressure {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use weida_bridge::body::Streaming;
 use weida_bridge::fabric::RouteFuture;
+use weida_bridge::roster::Roster;
 use weida_bridge::{
     Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, FabricErrorKind, Ledger,
     Pressure, Reach, Refusal, RouteId, RouteService, TurnedAway,
@@ -81,6 +82,10 @@ impl Fabric for Seam {
 
     fn turned_away(&self, refused: &TurnedAway) {
         self.fabric.turned_away(refused);
+    }
+
+    fn roster(&self) -> Roster {
+        self.fabric.roster()
     }
 
     fn pressure(&self) -> Pressure {

@@ -1,5 +1,6 @@
 //! What readiness, alarms and pages have to know of the configuration.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,6 +18,8 @@ pub(super) struct Configured {
     strict_readiness: AtomicBool,
     /// Its key file, and the end of the certificate that was read at the start.
     identity: OnceLock<(PathBuf, Option<SystemTime>)>,
+    /// By listener.
+    pub(super) tenants: ArcSwap<HashMap<Arc<str>, Arc<str>>>,
     /// Ends of the certificates that are no listener's.
     pub(super) certificates: ArcSwap<Vec<(Arc<str>, SystemTime)>>,
 }
@@ -35,6 +38,9 @@ impl State {
         known
             .strict_readiness
             .store(gateway.strict_readiness, Ordering::Relaxed);
+        let listeners = config.listen.iter();
+        let tenants = listeners.filter_map(|it| Some((Arc::clone(&it.name), it.tenant.clone()?)));
+        known.tenants.store(Arc::new(tenants.collect()));
         let admin = config
             .admin
             .tls

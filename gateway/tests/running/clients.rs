@@ -91,6 +91,60 @@ fn gateway_4_a_session_is_shown_and_ended_by_its_number() {
 }
 
 #[test]
+fn gateway_4_clients_of_every_protocol_are_shown_and_hear_why_they_are_ended() {
+    let open = b"AMQP\0\x01\0\0\0\0\0\x11\x02\0\0\0\0\x53\x10\xc0\x04\x01\xa1\x01a".to_vec();
+    let mut greeting = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL".to_vec();
+    greeting.resize(64, 0);
+    greeting.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
+    for (listener, protocol, hello, reason) in [
+        (AMQP, "amqp10", open, "amqp:connection:forced"),
+        (ZMQ, "zmq", greeting, "ended by an operator"),
+    ] {
+        let gateway = Gateway::run(&format!(
+            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\npublish = ['a']"
+        ));
+        let mut wire = gateway.dial();
+        wire.0.write_all(&hello).unwrap();
+        let session = || gateway.get("sessions")["items"][0].clone();
+        until(|| session()["protocol"] == protocol);
+        assert_eq!(
+            session()["address"],
+            wire.0.local_addr().unwrap().to_string()
+        );
+        let page = format!("sessions/{}", session()["number"]);
+        assert_eq!(gateway.ask("DELETE", &page)["ended"], 1);
+        let mut heard = Vec::new();
+        wire.0.read_to_end(&mut heard).unwrap();
+        assert!(
+            String::from_utf8_lossy(&heard).contains(reason),
+            "{heard:?}"
+        );
+        drop(wire);
+        until(|| session().is_null());
+    }
+}
+
+#[test]
+fn gateway_4_a_session_tells_whose_it_is_and_what_it_owes() {
+    let listener = MQTT.replacen(
+        "[[listen]]",
+        "[[tenant]]\nname = 't'\n[[listen]]\ntenant = 't'",
+        1,
+    );
+    let gateway = Gateway::run(&listener);
+    let mut client = gateway.client("a");
+    let session = || gateway.get("sessions")["items"][0].clone();
+    until(|| session()["silent_seconds"].as_u64() >= Some(1));
+    client.say(0x82, b"\0\x01\0\0\x01#\x01");
+    client.hear(0x90);
+    client.publish();
+    until(|| session()["in_flight"] == 1);
+    let now = session();
+    assert!(now["silent_seconds"].as_u64() < now["for_seconds"].as_u64());
+    assert_eq!(now["tenant"], "t");
+}
+
+#[test]
 fn gateway_9_a_storm_of_connections_waits_in_the_backlog() {
     for listener in [AMQP, ZMQ] {
         let gateway = Gateway::run(&format!(

@@ -205,11 +205,12 @@ mod tests {
             peer,
             is_dialled,
             age,
+            subscriptions,
             transport,
         } = stats;
         // A proved key or a local principal.
         let _: (&Option<weida_core::PeerIdentity>, &bool) = (peer, is_dialled);
-        carry_none([age, transport]);
+        carry_none([age, subscriptions, transport]);
     }
 
     #[expect(dead_code, reason = "that it compiles is what it checks")]

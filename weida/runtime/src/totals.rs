@@ -75,6 +75,8 @@ pub struct LiveConnection {
     pub is_dialled: bool,
     /// How long it has been up.
     pub age: Duration,
+    /// Filters that the other end holds here, over all paths.
+    pub subscriptions: usize,
     /// The transport's numbers; `None` on a local transport.
     pub transport: Option<TransportStats>,
 }
@@ -85,6 +87,10 @@ impl LiveConnection {
             peer: connection.peer(),
             is_dialled: is_dialled(connection.link()),
             age: now - connection.established(),
+            subscriptions: connection
+                .table()
+                .registry()
+                .map_or(0, |it| it.filters_of(connection.id())),
             transport: connection.link().stats(),
         }
     }

@@ -47,6 +47,8 @@ labels! {
         Violation = "violation",
         /// The gateway stops.
         Shutdown = "shutdown",
+        /// An operator ended it.
+        Admin = "admin",
     }
 }
 

@@ -24,6 +24,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -235,6 +236,8 @@ impl<I: Intakes> Driver<I> {
         self.wakes.wake();
         self.tally.report(&self.host.metrics);
         self.acks.report();
+        let in_flight = self.held.in_flight.len();
+        self.attached.in_flight.store(in_flight, Ordering::Relaxed);
         match polled {
             Err(end) => Poll::Ready(end),
             Ok(()) => Poll::Pending,
@@ -304,7 +307,7 @@ impl<I: Intakes> Driver<I> {
                     return Err(End::told(Closed::Malformed, ReasonCode::MalformedPacket));
                 }
                 Poll::Ready(Ok(0) | Err(_)) => return Err(End::LOST),
-                Poll::Ready(Ok(_)) => {}
+                Poll::Ready(Ok(_)) => self.attached.activity.heard(self.now),
             }
         }
         self.undecoded = true;

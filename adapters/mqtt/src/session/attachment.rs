@@ -1,11 +1,13 @@
 //! One connection of a session: where it comes from, what it may, and how it is told to end.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::SessionRef;
+use weida_bridge::roster::Activity;
 
 use super::{Executor, Life, Publisher, Session};
 use crate::acl::Access;
@@ -20,6 +22,9 @@ pub(crate) struct Attachment {
     access: ArcSwap<Access>,
     ending: OnceLock<Ending>,
     released: CancellationToken,
+    /// Told by its driver, for operators.
+    pub(crate) activity: Activity,
+    pub(crate) in_flight: AtomicUsize,
 }
 
 /// What is known of a connection before it has a session.
@@ -56,6 +61,8 @@ impl Attachment {
             access: ArcSwap::new(Arc::clone(&link.access)),
             ending: OnceLock::new(),
             released: CancellationToken::new(),
+            activity: Activity::new(Instant::now()),
+            in_flight: AtomicUsize::new(0),
         });
         this.session.attach(&this);
         this

@@ -1,7 +1,10 @@
 //! What an operator is shown of a session.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use weida_bridge::Principal;
 
 use super::{Attachment, Session};
@@ -19,6 +22,10 @@ pub struct SessionView {
     pub principal: Principal,
     /// Where its client is.
     pub address: Option<String>,
+    /// How long its client has been there, and how long silent.
+    pub ages: Option<(Duration, Duration)>,
+    /// Messages that its client was sent and has not acknowledged.
+    pub in_flight: usize,
     /// Filters that it holds.
     pub filters: usize,
     /// Messages that wait for it or are on their way to it.
@@ -38,6 +45,8 @@ impl SessionView {
             client_id: Arc::clone(&key.foreign_id),
             principal: key.principal.clone(),
             address: shown.and_then(|it| it.address.clone()),
+            ages: client.map(|it| it.activity.ages(Instant::now())),
+            in_flight: client.map_or(0, |it| it.in_flight.load(Ordering::Relaxed)),
             filters: session.subscriptions().len(),
             queued,
             queued_bytes,

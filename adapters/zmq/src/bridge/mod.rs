@@ -36,6 +36,7 @@ mod publisher;
 mod puller;
 mod pusher;
 mod requests;
+mod seen;
 mod sink;
 mod station;
 mod subscriber;

@@ -9,12 +9,14 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::roster::{Activity, Listed};
 use weida_bridge::{Claim, Direction, Fabric, Principal, Reach, RouteId, SessionRef, TurnedAway};
 
 use super::claim::RoutingId;
 use super::config::{Side, SocketConfig, SocketPattern};
 use super::grants::Grant;
 use super::metrics::{Ended, Reason, SocketMetrics};
+use super::seen::Seen;
 use crate::context::{Context, lock};
 use crate::core::{PeerKey, Received};
 use crate::engine::EndpointState;
@@ -42,8 +44,11 @@ pub(super) struct Station {
     pub(super) routes: Vec<(Direction, RouteId)>,
     /// Owns the tasks of the socket.
     pub(super) context: Context,
-    pub(super) known: Mutex<HashMap<u64, Arc<Known>>>,
+    pub(super) known: Mutex<HashMap<u64, Entry>>,
 }
+
+/// A connection, with its line in the roster where it is a listener's.
+type Entry = (Arc<Known>, Option<Listed>);
 
 /// One connection, as far as routes need to know it.
 #[derive(Debug)]
@@ -54,6 +59,7 @@ pub(super) struct Known {
     pub(super) claimed: Option<RoutingId>,
     /// Cancelled when the connection ends.
     pub(super) gone: CancellationToken,
+    pub(super) activity: Activity,
     rights: Rights,
 }
 
@@ -108,18 +114,44 @@ impl Station {
         }
     }
 
-    /// What is known of a connection. One that has ended is known too, as gone.
+    /// What is known of a connection that has said something. One that has ended is known too, as gone.
     pub(super) fn known(&self, peer: &Arc<PeerInfo>) -> Arc<Known> {
-        if let Some(known) = lock(&self.known).get(&peer.connection) {
+        let known = self.meet(peer);
+        known.activity.heard(Instant::now());
+        known
+    }
+
+    fn meet(&self, peer: &PeerInfo) -> Arc<Known> {
+        let mut all = lock(&self.known);
+        if let Some((known, _)) = all.get(&peer.connection) {
             return Arc::clone(known);
         }
         let known = Arc::new(self.describe(peer));
-        lock(&self.known).insert(peer.connection, Arc::clone(&known));
+        all.insert(peer.connection, (Arc::clone(&known), None));
+        drop(all);
         // Its end may have been told just before: then nobody else would take it out again.
-        if !lock(&self.socket.shared.core).is_connected(peer.connection) {
+        let Some(key) = lock(&self.socket.shared.core).standing(peer.connection) else {
             self.forget(peer.connection);
+            return known;
+        };
+        if matches!(self.config.side, Side::Listener(_))
+            && let Some((known, listed)) = lock(&self.known).get_mut(&peer.connection)
+        {
+            let (known, socket) = (Arc::clone(known), Arc::clone(&self.socket.shared));
+            *listed = Some(
+                self.fabric
+                    .roster()
+                    .enter(Arc::new(Seen { known, socket, key })),
+            );
         }
         known
+    }
+
+    /// Meets who came while the monitor told nothing.
+    fn meet_all(&self) {
+        for peer in self.socket.peers() {
+            self.meet(&peer.info);
+        }
     }
 
     fn describe(&self, peer: &PeerInfo) -> Known {
@@ -142,6 +174,7 @@ impl Station {
                 address: peer.remote_address.map(|address| address.to_string()),
             }),
             claimed,
+            activity: Activity::new(Instant::now()),
             gone: CancellationToken::new(),
             rights,
         }
@@ -149,7 +182,7 @@ impl Station {
 
     fn forget(&self, connection: u64) {
         let known = lock(&self.known).remove(&connection);
-        if let Some(known) = known {
+        if let Some((known, _)) = known {
             known.gone.cancel();
         }
     }
@@ -218,6 +251,7 @@ impl Station {
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let dials = !self.config.connect.is_empty();
         let mut missed = 0;
+        self.meet_all();
         self.look(&failed);
         loop {
             tokio::select! {
@@ -230,6 +264,7 @@ impl Station {
             if events.dropped() > missed {
                 missed = events.dropped();
                 self.forget_departed();
+                self.meet_all();
             }
             self.look(&failed);
         }
@@ -308,6 +343,9 @@ impl Station {
         match event.kind {
             EventKind::HandshakeSucceeded => {
                 metrics.connects.add(1);
+                if let Some(peer) = &event.peer {
+                    self.meet(peer);
+                }
                 debug!(socket = &*self.config.name, "a peer is connected");
             }
             EventKind::Disconnected => {

@@ -108,10 +108,20 @@ impl Core {
         }
     }
 
-    /// Whether this connection still stands.
-    pub(crate) fn is_connected(&self, connection: u64) -> bool {
-        let mut links = self.pipes.values().filter_map(|pipe| pipe.link.as_ref());
-        links.any(|link| link.connection() == connection)
+    /// The key of this connection, while it stands.
+    pub(crate) fn standing(&self, connection: u64) -> Option<PeerKey> {
+        let is_it = |link: &Link| link.connection() == connection;
+        let (&pipe, _) = self
+            .pipes
+            .iter()
+            .find(|(_, it)| it.link.as_ref().is_some_and(is_it))?;
+        Some(PeerKey { pipe, connection })
+    }
+
+    /// Subscriptions of a connection, and the messages and bytes that wait for it.
+    pub(crate) fn held_for(&mut self, key: PeerKey) -> Option<(usize, usize, usize)> {
+        let pipe = self.current(key)?;
+        Some((pipe.prefixes.len(), pipe.out.len(), pipe.out_octets))
     }
 
     /// All connections that stand.

@@ -97,7 +97,7 @@ export function sessions() {
   const rows = all?.map((it) => ({
     key: it.number,
     cells: [claim(it.unproved_id), it.principal, it.protocol, it.listener, it.address && h("code", {}, it.address), it.connected ? "yes" : "away", count(it.filters), `${count(it.queued)} · ${bytes(it.queued_bytes)}`,
-      it.protocol === "mqtt" && it.connected ? act("end", String(it.number), "End", { "aria-label": `End the connection of ${it.unproved_id}` }) : ""],
+      it.for_seconds != null ? act("end", String(it.number), "End", { "aria-label": `End the connection of ${it.unproved_id}` }) : ""],
   })) ?? null;
   const sorts = h("div", { class: "choices", role: "group", "aria-label": "Sort by" }, Object.keys(SORTS).map((name) => h("button", { type: "button", "data-act": "sort", "data-name": name, "aria-pressed": String(filter.sort === name) }, `by ${name}`)));
   return panel("Sessions", [sorts, search("client, principal, listener …")], table("Sessions", ["Calls itself", "Proved to be", "Protocol", "Listener", "Address", "Connected", "Filters", "Queued", "Do"], rows, "Nobody is here."));

@@ -21,6 +21,8 @@ pub(crate) struct PeerInfo {
     dialled: u64,
     /// Connections that came in.
     accepted: u64,
+    /// Filters that it holds here.
+    subscriptions: u64,
     bytes_sent: u64,
     bytes_received: u64,
     /// Packets of ours that were lost.
@@ -37,6 +39,7 @@ impl PeerInfo {
             true => self.dialled += 1,
             false => self.accepted += 1,
         }
+        self.subscriptions += connection.subscriptions as u64;
         self.for_seconds = self.for_seconds.max(connection.age.as_secs());
         if let Some(transport) = &connection.transport {
             self.bytes_sent += transport.tx.bytes;

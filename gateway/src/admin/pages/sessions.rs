@@ -77,7 +77,7 @@ pub(crate) struct EndedSessions {
     ended: usize,
 }
 
-/// Ends the connection of an MQTT session; with `?purge` the session too, with everything that waits for it, or the kept link of an AMQP client that is away: others get its messages.
+/// Ends the connection of a session; with `?purge` an MQTT session too, with everything that waits for it, or the kept link of an AMQP client that is away: others get its messages.
 #[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
     params(("id" = u64, Path, description = "its `number`"),
         ("purge" = Option<String>, Query, description = "ends the session too")),

@@ -138,7 +138,7 @@ pub(super) const ROUTE: &[Key] = &[
         "ordering",
         Kind::Choice(&[has("none"), has("per-key"), has("total")]),
         "`\"none\"`",
-        "Which messages wait for each other: those of one `key`, or each for the one before. A message that is tried again holds up only those behind it.",
+        "Which messages wait for each other: those of one `key`, or each for the one before. A message that is tried again holds up only those behind it. A weida peer may read two transfers that it has in either order: `ack_on` of `accepted` rules that out.",
     ),
     now(
         "key",

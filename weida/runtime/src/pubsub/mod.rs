@@ -82,6 +82,15 @@ struct Wanted<'a> {
 }
 
 impl Registry {
+    /// How many filters one connection holds over all paths.
+    pub(crate) fn filters_of(&self, connection: ConnectionId) -> usize {
+        let state = self.lock();
+        state
+            .connections
+            .get(&connection)
+            .map_or(0, |held| held.filters)
+    }
+
     /// Records one filter of one connection, whatever serves the path now.
     pub(crate) fn subscribe(
         &self,

@@ -28,6 +28,7 @@ use super::links::{Outs, Sends};
 use super::listener::Host;
 use super::login;
 use super::opening::{Answer, Openings};
+use super::seen::Seen;
 use crate::amqp10::Caller;
 use crate::amqp10::codec::{Attach, Condition, DeliveryState, ErrorBody, Role, SaslCode, Target};
 use crate::amqp10::config::{AuthMethod, FULL_BYTES, HELD_BYTES, OUT_BYTES};
@@ -60,6 +61,7 @@ pub(super) struct Driver<S> {
     open_until: Option<Instant>,
     inlets: Option<Inlets>,
     outs: Outs,
+    seen: Seen,
     openings: Openings,
     /// Links that bring messages and belong to no route.
     others: BTreeMap<LinkId, Brings>,
@@ -111,6 +113,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             open_until: Some(open_until),
             inlets: None,
             outs: Outs::new(),
+            seen: Seen::default(),
             openings: Openings::new(),
             others: BTreeMap::new(),
             closed: None,
@@ -146,7 +149,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let until = Instant::now() + FAREWELL;
                 self.farewell_until.get_or_insert(until);
             } else if stopping.is_some() && self.is_done() {
-                self.goodbye();
+                self.goodbye("the gateway stops", Closed::Shutdown);
                 continue;
             }
             self.outs.refresh(&self.connection);
@@ -179,12 +182,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 None => Sends::Anything,
             };
             self.input.make_room();
+            self.seen.holds(self.outs.load());
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if stopping.is_none() => {
                     stopping = Some(Instant::now() + drain);
                     self.stop();
                 }
+                () = self.seen.ended() => self.goodbye("an operator ends it", Closed::Admin),
                 () = displaced(&mut newcomer), if newcomer.is_some() => {
                     self.refused(Refusal::Limit);
                     break Closed::Handshake;
@@ -224,7 +229,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 }
                 read = self.read.read_buf(&mut self.input.bytes), if self.reads => {
                     match read {
-                        Ok(count @ 1..) => self.input.came(count),
+                        Ok(count @ 1..) => {
+                            self.input.came(count);
+                            self.seen.heard();
+                        }
                         Ok(0) | Err(_) => break self.closed.unwrap_or(Closed::Lost),
                     }
                 }
@@ -293,11 +301,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         }
     }
 
-    fn goodbye(&mut self) {
-        let why = "the gateway stops";
+    fn goodbye(&mut self, why: &str, closed: Closed) {
         let error = ErrorBody::new(Condition::ConnectionForced, why);
         self.connection.close(Some(error));
-        self.closed.get_or_insert(Closed::Shutdown);
+        self.closed.get_or_insert(closed);
     }
 
     fn next_deadline(&self, stopping: Option<Instant>) -> Instant {
@@ -333,7 +340,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             return Some(self.closed.unwrap_or(Closed::Lost));
         }
         if stopping.is_some_and(|until| until <= now) {
-            self.goodbye();
+            self.goodbye("the gateway stops", Closed::Shutdown);
         }
         if !self.reads {
             self.connection.excuse(now);
@@ -402,6 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     foreign: (*open.container_id).into(),
                     address: Some(self.from.to_string()),
                 };
+                self.seen = Seen::new(&self.host.fabric.roster(), shown.clone());
                 self.inlets = Some(Inlets::new(Sender {
                     shown: Arc::new(shown),
                     metrics: Arc::clone(&self.host.metrics),

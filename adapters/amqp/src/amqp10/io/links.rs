@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
+use weida_bridge::roster::Load;
 use weida_bridge::{BoxFuture, Envelope, Outcome, Refusal};
 
 use self::streams::{Steps, Streams};
@@ -540,6 +541,17 @@ impl Outs {
     pub(super) fn unsettled(&self) -> usize {
         let owed = self.owed.values().filter(|(_, owed)| !owed.is_kept());
         owed.count() + self.writes.len() + self.streams.len()
+    }
+
+    /// What operators are shown. Nothing waits for one client: it waits at its address.
+    pub(super) fn load(&self) -> Load {
+        let unsettled = self.unsettled();
+        Load {
+            filters: self.links.len(),
+            in_flight: unsettled,
+            queued: unsettled,
+            queued_bytes: self.owed_bytes,
+        }
     }
 
     /// Whether a client wants to know when there is nothing more. What is being written goes first.

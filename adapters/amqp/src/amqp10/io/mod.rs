@@ -9,6 +9,7 @@ mod links;
 mod listener;
 mod login;
 mod opening;
+mod seen;
 
 pub(crate) use gate::Gate;
 #[cfg(feature = "amqp10")]
