@@ -137,7 +137,7 @@ pub async fn start_given(
     stop: CancellationToken,
     ready: impl FnOnce(Started) + Send,
 ) -> ExitReport {
-    match run(config, given, stop, ready).await {
+    match Box::pin(run(config, given, stop, ready)).await {
         Ok(drain) => {
             let exit = if drain.is_complete() {
                 Exit::Drained

@@ -54,9 +54,9 @@ async fn killed_often(overflow: &str, away: u16) {
         "{:?}",
         missing()
     );
-    println!(
-        "{kills} kills, {} acknowledged, none missing",
-        acknowledged.len()
+    crate::world::report(
+        &format!("{kills} kills of the gateway on a route"),
+        &format!("{} acknowledged, none missing", acknowledged.len()),
     );
 }
 
