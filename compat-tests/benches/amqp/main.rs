@@ -16,6 +16,8 @@ mod harness;
 #[expect(dead_code, reason = "other cases need more of it")]
 #[path = "../shared/peers.rs"]
 mod peers;
+#[path = "../shared/program.rs"]
+mod program;
 
 #[expect(dead_code, reason = "here it publishes only")]
 #[path = "../mqtt/client.rs"]

@@ -17,6 +17,8 @@ mod harness;
 mod mosquitto;
 #[path = "../shared/peers.rs"]
 mod peers;
+#[path = "../shared/program.rs"]
+mod program;
 
 #[expect(dead_code, reason = "here nobody connects only to leave")]
 #[path = "../mqtt/client.rs"]

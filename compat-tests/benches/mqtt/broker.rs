@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use weida_testkit::{FreePort, Process, Ready, bin};
+use weida_testkit::{FreePort, Process, Ready};
 
 use super::harness::Contender;
 use super::{mosquitto, rumqttd};
@@ -30,7 +30,7 @@ pub(crate) async fn start(contender: Contender) -> Broker {
 async fn gateway() -> Broker {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
-    let process = Process::builder(bin("weida-gateway").unwrap())
+    let process = Process::builder(super::program::gateway())
         .args(["quickstart", "--json", "--log", "error", "--data-dir"])
         .args([folder.path()])
         .ready(Ready::Line("\"schema\"".to_owned()))

@@ -12,6 +12,8 @@
 mod harness;
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;
+#[path = "../shared/program.rs"]
+mod program;
 
 mod bare;
 mod broker;

@@ -15,6 +15,8 @@ mod gateway;
 mod harness;
 #[path = "../shared/peers.rs"]
 mod peers;
+#[path = "../shared/program.rs"]
+mod program;
 
 #[expect(dead_code, reason = "here it publishes only")]
 #[path = "../mqtt/client.rs"]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::{Process, Ready};
 
 const CONFIGURATION: &str = include_str!("gateway.toml");
 
@@ -24,7 +24,7 @@ impl Gateway {
         let folder = tempfile::tempdir().unwrap();
         let text = format!("{CONFIGURATION}\n{more}\n");
         std::fs::write(folder.path().join("gateway.toml"), text).unwrap();
-        let process = Process::builder(bin("weida-gateway").unwrap())
+        let process = Process::builder(super::program::gateway())
             .args(["quickstart", "--json", "--log", "error", "--data-dir"])
             .args([folder.path()])
             .ready(Ready::Line("\"schema\"".to_owned()))

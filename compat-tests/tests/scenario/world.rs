@@ -13,9 +13,10 @@ pub(crate) fn is_long() -> bool {
     std::env::var_os("WEIDA_LONG").is_some()
 }
 
-/// A row of the long tier's report, which the command that writes it asks for.
+/// Prints what was counted, and makes it a row of the long tier's report where the command that writes that asks for one.
 pub(crate) fn report(what: &str, result: &str) {
     use std::io::Write as _;
+    writeln!(std::io::stdout(), "{what}: {result}").unwrap();
     let Some(rows) = std::env::var_os("WEIDA_REPORT") else {
         return;
     };
