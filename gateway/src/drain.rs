@@ -215,7 +215,7 @@ async fn until(at: Instant, aborted: impl Future<Output = ()>, what: impl Future
     }
 }
 
-/// Waits until no message of the routes in that direction is in a task, and who is owed a report of one has it.
+/// Waits until no message of the routes in that direction is on its way, and who is owed a report of one has it.
 async fn finished(routes: &[Arc<RouteHandle>], direction: Direction) {
     for route in routes {
         if route.config().route.direction == direction {

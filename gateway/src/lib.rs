@@ -20,7 +20,7 @@
 //! # Life of a message
 //!
 //! An adapter asks [`GatewayFabric`](fabric::GatewayFabric) for the [`RouteService`](weida_bridge::RouteService) of a route
-//! and calls it with an envelope. `Detach::call` begins it there and moves what waits into a task of the route; `Observe::call`
+//! and calls it with an envelope. `Detach::call` begins it there and leaves what waits to the route's `Crew`; `Observe::call`
 //! writes it into the ledger; `Rules::apply` judges loops, size and conditions; deadline, admission, concurrency, retry, gate and
 //! attempt let it through to the foot, for example `PushFoot::push`, which opens a weida transfer. The outcome goes the same way
 //! up, `Observation::end` ends the life in the ledger, and the adapter hears it. From weida, `PullPump::run` reads a transfer,

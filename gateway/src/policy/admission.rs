@@ -4,6 +4,9 @@
 //! What a route needs of it is its bound and its first-come order, and tokio's fair semaphores give both without a hop:
 //! one counts messages, one counts KiB, because a count bounds no memory. See `docs/decisions`.
 //!
+//! A source waits at the `Door` until the [`Room`] has a slot. In the room a message waits for its lane and its pace, which are the route's
+//! [`Way`], and for one of `in_flight`. One that has to wait for none of these is handed on in the call itself.
+//!
 //! | `overflow` | a source finds the route full |
 //! | --- | --- |
 //! | `block` | `poll_ready` is pending: the source is not read |

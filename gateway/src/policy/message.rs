@@ -89,6 +89,12 @@ impl<S: Service<Attempt>> Service<Message> for Share<S> {
 ///
 /// Written by the layers, read by the observer after each of its polls; it spares the layers a lock around the life of
 /// the message.
+///
+/// | After | counted as | `attempt_timeout` |
+/// | --- | --- | --- |
+/// | [`waiting`](Self::waiting) | queued | no attempt runs |
+/// | [`attempting`](Self::attempting), [`sent`](Self::sent) | in flight | runs from then on |
+/// | [`unsent`](Self::unsent) | queued | stands still |
 #[derive(Clone, Debug)]
 pub struct Mark(Option<Arc<MarkInner>>);
 

@@ -22,6 +22,7 @@
 //! breaker     waits while it fails and fails                     (breaker)
 //! gate        waits while the destination is away                (not for a fan-out)
 //! attempt     attempt_timeout                                    (not for a fan-out)
+//! relay       to the foot of a later configuration; ends a streamed body (`fabric/relay.rs`)
 //! foot        the destination (`fabric/outbound.rs`, `fabric/deliver.rs`)
 //! ```
 //!
