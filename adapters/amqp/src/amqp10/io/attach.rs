@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rand::Rng;
 
-use super::listener::Host;
+use super::host::Host;
 use crate::amqp10::Caller;
 use crate::amqp10::codec::{
     Attach, Condition, ErrorBody, Expiry, ReceiverSettleMode, Role, SenderSettleMode, Source,

@@ -15,8 +15,8 @@ use weida_bridge::roster::Load;
 use weida_bridge::{BoxFuture, Envelope, Outcome, Refusal};
 
 use self::streams::{Steps, Streams};
+use super::host::Host;
 use super::kept::{Earlier, Kept, Ready, Unsettled, Written};
-use super::listener::Host;
 use super::opening::Opened;
 use crate::amqp10::codec::ErrorBody;
 use crate::amqp10::config::HELD_BYTES;

@@ -12,81 +12,17 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info_span, warn};
 use weida_bridge::newcomers::Newcomer;
-use weida_bridge::{Fabric, TurnedAway, metrics as general};
 
 use super::driver::Driver;
-use super::gate::{Gate, pace};
+use super::gate::pace;
+use super::host::Host;
 use crate::amqp10::Caller;
-use crate::amqp10::codec::Role;
-use crate::amqp10::config::ListenerConfig;
-use crate::amqp10::metrics::{Closed, ListenerMetrics, Refusal, RefusedOp};
-use crate::amqp10::termini::{Attachments, Termini};
-use crate::amqp10::{Certificates, Grants};
-use crate::bridge::{Inlet, Outflow, Questions};
+use crate::amqp10::Certificates;
+use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
 use crate::error::{BindError, RunError};
 
 /// Pause after the system had no file descriptor or memory for a connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-
-/// Whoever did not log in.
-const ANONYMOUS: &str = "anonymous";
-
-/// What the connections of one listener share.
-#[derive(Debug)]
-pub(crate) struct Host {
-    pub(crate) config: ListenerConfig,
-    pub(crate) metrics: Arc<ListenerMetrics>,
-    /// Who hears of refusals.
-    pub(crate) fabric: Arc<dyn Fabric>,
-    pub(crate) grants: Grants,
-    pub(crate) gate: Gate,
-    pub(crate) inlets: Vec<Arc<Inlet>>,
-    pub(crate) outlets: Vec<Arc<Outflow>>,
-    /// Who waits for answers of clients.
-    pub(crate) questions: Arc<Questions>,
-    /// Which connection has which link.
-    pub(crate) attachments: Arc<Attachments>,
-    /// What outlives connections, where the listener keeps anything.
-    pub(crate) termini: Option<Arc<Termini>>,
-}
-
-impl Host {
-    fn turn_away_banned(&self, from: SocketAddr) {
-        let (op, cause) = (general::RefusedOp::Connect, Refusal::Banned);
-        self.metrics.refused(RefusedOp::Connect, cause).add(1);
-        self.fabric.turned_away(&TurnedAway {
-            address: Some(from.to_string()),
-            ..TurnedAway::new(&self.config.name, op, cause.as_str())
-        });
-    }
-
-    /// Whether a client that comes back can be told from a stranger. [weida S8-34]
-    pub(crate) fn knows(&self, principal: &str) -> bool {
-        principal != ANONYMOUS || self.config.anonymous_sessions
-    }
-
-    /// Whether a client may still come and read an address, as far as its name tells.
-    pub(crate) fn may_read(&self, principal: &str, address: &str) -> bool {
-        let caller = match principal.strip_prefix("user:") {
-            Some(user) => {
-                let logins = self.config.logins.as_ref();
-                if !logins.is_some_and(|it| it.may_know(user)) {
-                    return false;
-                }
-                Caller::user(user)
-            }
-            None if principal == ANONYMOUS => Caller::anonymous(),
-            // Grants may know a certificate by its subject, which is not written down.
-            None => return true,
-        };
-        self.grants.allow(&caller, address, Role::Receiver)
-    }
-
-    /// Whether links of this client may outlive their connections.
-    pub(crate) fn keeps(&self, principal: &str) -> bool {
-        self.termini.is_some() && self.knows(principal)
-    }
-}
 
 /// One bound address that does not accept yet.
 pub(crate) struct Listener {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zeroize::Zeroizing;
 
-use super::listener::Host;
+use super::host::Host;
 use crate::amqp10::Caller;
 use crate::amqp10::config::AuthMethod;
 

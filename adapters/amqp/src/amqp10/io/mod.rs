@@ -3,6 +3,7 @@
 mod attach;
 mod driver;
 mod gate;
+mod host;
 mod input;
 mod kept;
 mod links;
@@ -12,6 +13,7 @@ mod opening;
 mod seen;
 
 pub(crate) use gate::Gate;
+pub(crate) use host::Host;
 #[cfg(feature = "amqp10")]
 pub(crate) use input::Input;
-pub(crate) use listener::{Host, Listener};
+pub(crate) use listener::Listener;

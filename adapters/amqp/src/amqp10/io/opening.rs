@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use weida_bridge::{BoxFuture, Principal};
 
 use super::attach::{Granted, No};
+use super::host::Host;
 use super::kept::Unsettled;
-use super::listener::Host;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role};
 use crate::amqp10::config::bare;
 use crate::amqp10::metrics::{Refusal, RefusedOp};

@@ -13,7 +13,7 @@ use weida_bridge::body::{Body, Pieces};
 use weida_bridge::{Outcome, Refusal};
 
 use super::{Outs, SENT};
-use crate::amqp10::io::listener::Host;
+use crate::amqp10::io::host::Host;
 use crate::amqp10::state::{Connection, LinkId, Part, Then};
 use crate::bridge::{Outflow, Owed, Said};
 
