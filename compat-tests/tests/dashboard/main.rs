@@ -126,15 +126,12 @@ async fn publish(port: u16, topic: &str, delay: &str) -> Process {
 
 /// What the gateway of that folder says of itself.
 async fn status(folder: &Path) -> serde_json::Value {
-    let mut status = Process::builder(bin("weida-gateway").unwrap())
+    // Its one line is longer than a transcript keeps.
+    let status = tokio::process::Command::new(bin("weida-gateway").unwrap())
         .args(["--config", "gateway.toml", "status", "--json"])
         .current_dir(folder)
-        .spawn()
-        .await
-        .unwrap();
-    assert!(status.wait(PATIENCE).await.unwrap().is_some());
-    let line = status.line("fingerprint", PATIENCE).await.unwrap();
-    let mut all: serde_json::Value = serde_json::from_str(&line).unwrap();
+        .output();
+    let mut all: serde_json::Value = serde_json::from_slice(&status.await.unwrap().stdout).unwrap();
     all["detail"]["status"].take()
 }
 

@@ -526,7 +526,7 @@ fn dr_9_the_routes_are_drained_before_the_runtime() {
         at("sources.finish_by(half)"),
         at("finished(routes, Direction::Egress)"),
         at("finished(routes, Direction::Ingress)"),
-        at("state.totals().unsettled"),
+        at("state.totals()"),
         at("dials.finish_by(deadline)"),
         at("runtime.drain(left)"),
     ];

@@ -203,7 +203,7 @@ bind = "127.0.0.1:{admin}"
     ] {
         assert!(line.contains(part), "{part} is not in {line}");
     }
-    assert_eq!(line.matches("\"from\"").count(), 1, "{line}");
+    assert_eq!(line.matches("\"addr\"").count(), 1, "{line}");
     // The same id with a wrong password says nothing about who owns it.
     let (code, _, stderr) = finish(
         "mosquitto_pub",

@@ -101,7 +101,7 @@ fn gateway_4_clients_of_every_protocol_are_shown_and_hear_why_they_are_ended() {
         (ZMQ, "zmq", greeting, "ended by an operator"),
     ] {
         let gateway = Gateway::run(&format!(
-            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\npublish = ['a']"
+            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\nlisten = 'in'\npublish = ['a']"
         ));
         let mut wire = gateway.dial();
         wire.0.write_all(&hello).unwrap();

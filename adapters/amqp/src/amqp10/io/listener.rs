@@ -112,7 +112,7 @@ impl Listener {
                         from,
                         (stop.child_token(), drain),
                     );
-                    let span = info_span!("connection", listener = %host.config.name, %from);
+                    let span = info_span!("connection", listener = %host.config.name, addr = %from);
                     connections.spawn(
                         async move {
                             driven.await;
