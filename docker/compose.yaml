@@ -43,6 +43,7 @@ services:
   rabbitmq:
     image: docker.io/library/rabbitmq:4-management
     restart: unless-stopped
+    attach: false                                  # its start is 400 lines long; `docker compose logs rabbitmq` has them
     hostname: rabbitmq                             # its data belongs to this name
     ports:
       - "127.0.0.1:${RABBITMQ_PORT:-5672}:5672"
