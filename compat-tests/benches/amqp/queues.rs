@@ -12,7 +12,7 @@ use super::gateway::Gateway;
 use super::peers::{self, Receiver};
 
 /// More than anybody takes out of a queue in a second.
-const A_SECOND: f64 = 40_000.0;
+const A_SECOND: f64 = 90_000.0;
 
 /// A queue with more in it than the run can empty.
 async fn full(broker: &Broker, queue: &str, length: Length) -> u64 {

@@ -17,6 +17,9 @@ pub(crate) const PUBLISH: u8 = 3;
 /// Routes and bridges take it.
 const TOPIC: &str = "cmd/load";
 
+/// Else the end of a window of messages waits for a delayed acknowledgement of TCP, and the machine is idle for half of a run.
+const NO_DELAY: &str = "set_tcp_nodelay true\n";
+
 /// What one run says.
 pub(crate) struct Flow {
     /// Messages in a second.
@@ -64,7 +67,7 @@ async fn relay(ours: bool, broker: SocketAddr, qos: u8) -> Relay {
         };
     }
     let bridge = format!(
-        "connection bench\naddress {broker}\ntopic cmd/# out {qos}\ncleansession true\nnotifications false\ntry_private false\nrestart_timeout 1\n"
+        "{NO_DELAY}connection bench\naddress {broker}\ntopic cmd/# out {qos}\ncleansession true\nnotifications false\ntry_private false\nrestart_timeout 1\n"
     );
     let mosquitto = mosquitto::start(&bridge).await;
     Relay {
@@ -76,7 +79,7 @@ async fn relay(ours: bool, broker: SocketAddr, qos: u8) -> Relay {
 
 /// From a client of one broker to a client of another one.
 pub(crate) async fn to_broker(ours: bool, length: Length, qos: u8) -> Result<Flow, String> {
-    let far = mosquitto::start("").await;
+    let far = mosquitto::start(NO_DELAY).await;
     let relay = relay(ours, far.address, qos).await;
     let subscriber = client::subscriber(far.address, "bench-subscriber", true, qos);
     let (reading, writing) = subscriber.await.unwrap();

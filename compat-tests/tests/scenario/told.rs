@@ -70,7 +70,7 @@ async fn line(gateway: &Gateway, parts: &[&str]) -> String {
 async fn gateway_6_1_a_refusal_names_who_and_what() {
     let gateway = strict().await;
     let port = gateway.mqtt_port.to_string();
-    let from = "\"from\":\"127.0.0.1:";
+    let from = "\"addr\":\"127.0.0.1:";
     let publish = ["-V", "5", "-p", &port, "-q", "1", "-m", "x"];
     let topic = ["-t", "secret/7", "-i", "press-1"];
     let (_, _, said) = finish("mosquitto_pub", &[&publish[..], &topic].concat(), b"").await;

@@ -74,6 +74,23 @@ fn state_of(config: &Config) -> Arc<State> {
     )
 }
 
+#[test]
+fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
+    let (state, now) = (state(), tokio::time::Instant::now());
+    let alarms = |seconds| {
+        state.look(now + std::time::Duration::from_secs(seconds));
+        let all = state.pulse().alarms().into_iter();
+        all.map(|it| it.code).collect::<Vec<_>>()
+    };
+    state.routes()[0].parts().presence.set(false, now);
+    assert!(alarms(0).is_empty() && alarms(59).is_empty());
+    assert_eq!(alarms(61), ["route_stuck"]);
+    state.routes()[0].parts().presence.set(true, now);
+    state.reloads().looked(false);
+    state.set_keeping(|| false);
+    assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
+}
+
 fn admin(token: Option<&str>, metrics_auth: bool) -> valid::Admin {
     valid::Admin {
         bind: "127.0.0.1:0".parse().unwrap(),

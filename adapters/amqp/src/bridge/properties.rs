@@ -303,6 +303,17 @@ mod tests {
         Envelope::new(RouteId::new("r"), topic, Bytes::new(), Instant::now())
     }
 
+    #[test]
+    fn s8_32_a_message_from_the_disk_names_its_peer() {
+        let mut spilled = envelope();
+        spilled.peer_was = Some("sha256:ab".into());
+        let (properties, _) = SPELLING.of_envelope(&spilled, Instant::now());
+        assert_eq!(
+            properties.headers,
+            [(PEER.into(), Value::from("sha256:ab"))]
+        );
+    }
+
     fn received(properties: Properties) -> Received {
         Received {
             exchange: "orders".into(),

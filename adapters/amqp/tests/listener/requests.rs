@@ -159,3 +159,19 @@ async fn amqp_4_an_anonymous_relay_sorts_its_messages() {
         world.stop().await;
     }
 }
+
+#[tokio::test]
+async fn amqp_10_the_name_of_a_link_has_a_kibibyte() {
+    let fabric = MemoryFabric::new();
+    let _out = fabric.add_egress("price", 8);
+    let world = World::start(fabric, config(&[("price", Pattern::Reply)])).await;
+    let mut client = Client::connect(world.addr).await;
+    let named = |handle, bytes| Attach {
+        name: "n".repeat(bytes).into(),
+        ..anywhere(handle)
+    };
+    let refused = client.attach(named(0, 1025)).await.unwrap_err();
+    assert_eq!(&*refused, "amqp:resource-limit-exceeded");
+    client.attach(named(1, 1024)).await.unwrap();
+    world.stop().await;
+}

@@ -199,3 +199,30 @@ async fn amqp_9_answers_that_nobody_takes_hold_up_the_next_requests() {
     drop(peer);
     world.stop().await;
 }
+
+#[tokio::test]
+async fn amqp_10_so_many_questions_wait_for_answers_and_no_more() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_egress("out", 16);
+    let broker = Broker::start().await;
+    let mut narrow = sink(Pattern::Reply);
+    narrow.max_pending_replies = 1;
+    let world = World::start(fabric, &broker, vec![], vec![narrow]);
+    let mut peer = broker.accept().await;
+    peer.attached().await;
+    peer.attached().await;
+    let until = Instant::now() + PATIENCE;
+    let first = probe.request(envelope("price", "1"), until).await.unwrap();
+    let mut second = probe.request(envelope("price", "2"), until).await.unwrap();
+    let (link, delivery, _) = peer.delivered().await;
+    let early = timeout(Duration::from_millis(200), second.taken()).await;
+    assert!(early.is_err(), "it stays with its route");
+    peer.settle(link, &delivery, DeliveryState::Released).await;
+    let (link, delivery, _) = peer.delivered().await;
+    peer.settle(link, &delivery, DeliveryState::Released).await;
+    for asked in [first, second] {
+        assert_eq!(asked.await, Outcome::Dropped(DropCause::NoSubscriber));
+    }
+    drop(peer);
+    world.stop().await;
+}

@@ -68,9 +68,14 @@ async fn nats_18_12_nats_19_n17_the_end_of_servers_loses_nothing(version: Versio
     }
     client.settled("IN", "weida", 0).await;
     assert_eq!(client.kept("OUT").await, (ROUNDS * MESSAGES) as u64);
-    let arrived: BTreeSet<_> = std::iter::from_fn(|| probe.try_next())
-        .map(|it| it.payload)
-        .collect();
+    assert_eq!(client.kept("IN").await, (ROUNDS * MESSAGES) as u64);
+    // A consumer whose server has just returned may not know of the last messages yet.
+    let mut arrived = BTreeSet::new();
+    while arrived.len() < ROUNDS * MESSAGES
+        && let Ok(message) = timeout(PATIENCE, probe.next()).await
+    {
+        arrived.insert(message.payload);
+    }
     assert_eq!(arrived.len(), ROUNDS * MESSAGES, "none is missing");
     world.stop().await;
     a_consumer_is_read_at_another_server(&servers).await;
