@@ -14,9 +14,10 @@ pub(crate) fn is_long() -> bool {
 }
 
 /// Prints what was counted, and makes it a row of the long tier's report where the command that writes that asks for one.
+#[expect(clippy::print_stdout, reason = "the output of a test")]
 pub(crate) fn report(what: &str, result: &str) {
     use std::io::Write as _;
-    writeln!(std::io::stdout(), "{what}: {result}").unwrap();
+    println!("{what}: {result}");
     let Some(rows) = std::env::var_os("WEIDA_REPORT") else {
         return;
     };

@@ -78,7 +78,7 @@ fn state_of(config: &Config) -> Arc<State> {
 fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
     let (state, now) = (state(), tokio::time::Instant::now());
     let alarms = |seconds| {
-        state.look(now + std::time::Duration::from_secs(seconds));
+        state.look(now + Duration::from_secs(seconds));
         let all = state.pulse().alarms().into_iter();
         all.map(|it| it.code).collect::<Vec<_>>()
     };
