@@ -96,12 +96,12 @@ fn gateway_4_clients_of_every_protocol_are_shown_and_hear_why_they_are_ended() {
     let mut greeting = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL".to_vec();
     greeting.resize(64, 0);
     greeting.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
-    for (listener, protocol, hello, reason) in [
-        (AMQP, "amqp10", open, "amqp:connection:forced"),
-        (ZMQ, "zmq", greeting, "ended by an operator"),
+    for (listener, protocol, granted, hello, reason) in [
+        (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
+        (ZMQ, "zmq", "", greeting, "ended by an operator"),
     ] {
         let gateway = Gateway::run(&format!(
-            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\nlisten = 'in'\npublish = ['a']"
+            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\nlisten = 'in'\npublish = ['{granted}']"
         ));
         let mut wire = gateway.dial();
         wire.0.write_all(&hello).unwrap();

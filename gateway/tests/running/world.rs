@@ -222,6 +222,11 @@ impl Wire {
     pub(crate) fn hear(&mut self, kind: u8) -> Vec<u8> {
         let mut head = [0; 2];
         self.0.read_exact(&mut head).unwrap();
+        // The gateway pings its brokers when it likes.
+        while head == [0xC0, 0] {
+            self.say(0xD0, &[]);
+            self.0.read_exact(&mut head).unwrap();
+        }
         assert_eq!((head[0], head[1] & 0x80), (kind, 0));
         let mut body = vec![0; head[1].into()];
         self.0.read_exact(&mut body).unwrap();
