@@ -79,6 +79,8 @@ impl Link {
     /// Ends the link; the first call decides what the peer hears.
     pub(crate) fn close(&self, code: u64, reason: &str) {
         match self {
+            // The stack would forget why it ended, and say that we closed it.
+            Self::Quic(_) if self.is_gone() => {}
             Self::Quic(quic) => quic.close(varint(code), reason.as_bytes()),
             Self::Inproc(end) => end.close(code, reason),
             // Sockets carry no code: they close. [wire 20.4]

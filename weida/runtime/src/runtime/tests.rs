@@ -114,3 +114,22 @@ async fn weida_15_2_congestion_is_controlled_as_configured() {
         assert_eq!(quic, [true, true], "{congestion:?}");
     }
 }
+
+/// Two sides that do not agree both close. The slower one reads the other's HELLO when the connection is gone already.
+#[tokio::test]
+async fn s17_30_a_close_that_comes_second_keeps_the_reason_of_the_first() {
+    let pair = Pair::connect(Limits::default(), Limits::default(), "closed-twice").await;
+    let mut ends = pair.ends().await;
+    ends.retain(|end| matches!(end.link(), Link::Quic(_)));
+    let [here, there] = &ends[..] else {
+        panic!("{ends:?}");
+    };
+    there.close(crate::codes::NEGOTIATION_FAILED, "first");
+    here.closed().await;
+    here.close(crate::codes::NEGOTIATION_FAILED, "second");
+    let error = here.loss_error();
+    assert!(
+        matches!(&error, crate::Error::Negotiation(why) if why == "first"),
+        "{error}"
+    );
+}
