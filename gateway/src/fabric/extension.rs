@@ -51,11 +51,7 @@ impl Stamp {
     ///
     /// # Errors
     /// What cannot be written into a header: more or longer entries than it takes.
-    pub(super) fn meta(
-        &self,
-        envelope: &Envelope,
-        now: Instant,
-    ) -> Result<TransferMeta, DropCause> {
+    pub(super) fn meta(&self, envelope: &Envelope) -> Result<TransferMeta, DropCause> {
         let trace = envelope.trace.as_deref();
         let mut meta = TransferMeta {
             content_type: envelope.content_type.as_deref().map(str::to_owned),
@@ -78,7 +74,7 @@ impl Stamp {
             insert(&mut meta.extensions, META, &list(&envelope.meta))?;
         }
         if let Some(at) = envelope.expires_at {
-            let left = at.saturating_duration_since(now);
+            let left = at.saturating_duration_since(Instant::now());
             // Rounded up: a message that still lives must not leave with a lifetime of 0.
             let millis = u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
             insert(&mut meta.extensions, LIFETIME, &uint(millis))?;

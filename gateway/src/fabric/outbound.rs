@@ -11,6 +11,7 @@
 //! | request | `open`, write, `finish`; then the reply | `Reply` |
 
 use std::future::{Ready, ready};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -18,7 +19,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tower_service::Service;
 use tracing::warn;
-use weida::{Acknowledgement, Publisher, Pusher, ReportMode, Requester, StopReason};
+use weida::{
+    Acknowledgement, Delivery, Publisher, Pusher, ReportMode, Requester, StopReason,
+    TransferFailure,
+};
 use weida_bridge::{
     AckOn, BoxFuture, DropCause, FabricError, FabricErrorKind, Level, Outcome, Refusal, Reply,
     RouteId,
@@ -44,7 +48,7 @@ pub(super) struct PublishFoot {
 impl PublishFoot {
     fn publish(&self, message: Message) -> Outcome {
         let envelope = message.envelope;
-        let meta = match self.stamp.meta(&envelope, Instant::now()) {
+        let meta = match self.stamp.meta(&envelope) {
             Ok(meta) => meta,
             Err(cause) => return Outcome::Dropped(cause),
         };
@@ -90,39 +94,58 @@ pub(super) struct PushFoot {
     pub(super) watch: RefusalWatch,
 }
 
+/// A push that is written, and what its end is known by.
+enum Written {
+    Ended(Outcome),
+    Receipt(Delivery),
+    Report(BoxFuture<'static, Result<Outcome, TransferFailure>>),
+}
+
 impl PushFoot {
     async fn push(&self, attempt: &Attempt) -> Answer {
+        let visit = self.presence.visit();
+        // In a box that goes at once, and that the next message finds in the cache: hundreds wait for their receipts.
+        let written = Box::pin(self.write(attempt, visit)).await?;
+        let ended = match written {
+            Written::Ended(outcome) => return Ok(outcome),
+            Written::Receipt(delivery) => delivery.settled().await.map(|()| Outcome::Receipt),
+            Written::Report(heard) => heard.await,
+        };
+        match ended {
+            Ok(outcome) => Ok(outcome),
+            Err(failure) if failure.is_shutdown() => Err(goodbye(&self.presence, visit, failure)),
+            Err(failure) => sort(failure.into_error(), &attempt.mark),
+        }
+    }
+
+    async fn write(&self, attempt: &Attempt, visit: u64) -> Result<Written, FabricError> {
         let envelope = &attempt.envelope;
-        let meta = match self.stamp.meta(envelope, Instant::now()) {
+        let failed = |error| sort(error, &attempt.mark).map(Written::Ended);
+        let mut meta = match self.stamp.meta(envelope) {
             Ok(meta) => meta.with_topic(envelope.topic.as_str()),
-            Err(cause) => return Ok(Outcome::Dropped(cause)),
+            Err(cause) => return Ok(Written::Ended(Outcome::Dropped(cause))),
         };
         if self.ack_on == AckOn::Sent && envelope.body.is_none() {
-            let sent = unless_away(
-                &self.presence,
-                self.pusher.send_with(meta, &envelope.payload),
-            );
-            return match sent.await? {
-                Ok(()) => Ok(Outcome::Fanned {
+            let sent = Box::pin(self.pusher.send_with(meta, &envelope.payload));
+            return match unless_away(&self.presence, sent).await? {
+                Ok(()) => Ok(Written::Ended(Outcome::Fanned {
                     copies: 1,
                     dropped: 0,
-                }),
-                Err(error) => sort(error, &attempt.mark),
+                })),
+                Err(error) => failed(error),
             };
         }
         let wanted = wanted(self.ack_on);
-        let meta = match wanted {
-            None => meta,
-            Some(level) => meta
+        if let Some(level) = wanted {
+            meta = meta
                 .with_report([level.into()])
-                .with_report_mode(ReportMode::FinalOnly),
-        };
-        let visit = self.presence.visit();
+                .with_report_mode(ReportMode::FinalOnly);
+        }
         // Nobody acts on half a message. A destination that reads slowly is waited for, not tried again and again.
         attempt.mark.unsent();
-        let mut transfer = match unless_away(&self.presence, self.pusher.open(meta)).await? {
+        let mut transfer = match unless_away(&self.presence, pin!(self.pusher.open(meta))).await? {
             Ok(transfer) => transfer,
-            Err(error) => return sort(error, &attempt.mark),
+            Err(error) => return failed(error),
         };
         let (written, payload_bytes) = match &envelope.body {
             None => {
@@ -133,31 +156,23 @@ impl PushFoot {
             Some(body) => match Box::pin(streamed::write(body, &mut transfer, &attempt.mark)).await
             {
                 Ok(written) => (written, body.passed_bytes()),
-                Err(cause) => return Ok(Outcome::Dropped(cause)),
+                Err(cause) => return Ok(Written::Ended(Outcome::Dropped(cause))),
             },
         };
         if let Err(error) = written {
             if transfer.stop_reason() == Some(StopReason::ShuttingDown) {
                 return Err(goodbye(&self.presence, visit, error));
             }
-            return sort(error, &attempt.mark);
+            return failed(error);
         }
         attempt.mark.sent();
-        let ordered = transfer.cursors().zip(wanted);
-        let delivery = match transfer.finish() {
-            Ok(delivery) => delivery,
-            Err(error) => return sort(error, &attempt.mark),
-        };
-        let ended = match ordered {
-            None => delivery.settled().await.map(|()| Outcome::Receipt),
-            Some((cursors, level)) => {
-                Box::pin(heard(delivery, cursors, level, payload_bytes as u64)).await
+        match (transfer.cursors().zip(wanted), transfer.finish()) {
+            (_, Err(error)) => failed(error),
+            (None, Ok(delivery)) => Ok(Written::Receipt(delivery)),
+            (Some((cursors, level)), Ok(delivery)) => {
+                let heard = heard(delivery, cursors, level, payload_bytes as u64);
+                Ok(Written::Report(Box::pin(heard)))
             }
-        };
-        match ended {
-            Ok(outcome) => Ok(outcome),
-            Err(failure) if failure.is_shutdown() => Err(goodbye(&self.presence, visit, failure)),
-            Err(failure) => sort(failure.into_error(), &attempt.mark),
         }
     }
 }
@@ -198,13 +213,13 @@ pub(super) struct RequestFoot {
 impl RequestFoot {
     async fn ask(self, attempt: &Attempt) -> Answer {
         let envelope = &attempt.envelope;
-        let meta = match self.stamp.meta(envelope, Instant::now()) {
+        let meta = match self.stamp.meta(envelope) {
             Ok(meta) => meta.with_topic(envelope.topic.as_str()),
             Err(cause) => return Ok(Outcome::Dropped(cause)),
         };
         let visit = self.presence.visit();
         attempt.mark.unsent();
-        let opened = unless_away(&self.presence, self.requester.open(meta)).await?;
+        let opened = unless_away(&self.presence, Box::pin(self.requester.open(meta))).await?;
         // A replier may answer before it has read everything.
         attempt.mark.sent();
         let (mut transfer, reply) = match opened {
@@ -327,18 +342,15 @@ fn goodbye(
 /// Waits for what has not sent anything yet, as long as the destination is there.
 ///
 /// With every peer down the runtime waits for the redial inside `open`; an attempt must not look slow for that.
-fn unless_away<T>(
+async fn unless_away<T>(
     presence: &Presence,
-    opening: impl Future<Output = T>,
-) -> impl Future<Output = Result<T, FabricError>> {
-    // In boxes that go at once: a message would carry their room until its receipt.
-    let opening = Box::pin(opening);
-    async move {
-        tokio::select! {
-            biased;
-            opened = opening => Ok(opened),
-            () = async { Box::pin(presence.changed_from(true)).await } => Err(FabricErrorKind::Away.into()),
-        }
+    opening: impl Future<Output = T> + Unpin,
+) -> Result<T, FabricError> {
+    tokio::select! {
+        biased;
+        opened = opening => Ok(opened),
+        // Made only for what has to wait.
+        () = async { Box::pin(presence.changed_from(true)).await } => Err(FabricErrorKind::Away.into()),
     }
 }
 

@@ -271,7 +271,8 @@ where
                 return result;
             };
             attempt.mark.ends();
-            end.take(&attempt.envelope, &why, result).await
+            // Boxed: every message that arrives would carry room for the way of a dead one.
+            Box::pin(async move { end.take(&attempt.envelope, &why, result).await }).await
         }))
     }
 }

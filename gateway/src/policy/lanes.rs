@@ -187,6 +187,12 @@ impl Way {
         if paces.iter().all(Option::is_none) {
             return Going(None);
         }
+        // Boxed: every message that waits for room would carry this too.
+        Box::pin(self.go_at(paces)).await
+    }
+
+    /// Waits for a turn of the route's pace and of its tenant's.
+    async fn go_at<'a>(&'a self, paces: [Option<&'a Pace>; 2]) -> Going<'a> {
         let asked = Instant::now();
         let front = self.front.lock().await;
         loop {

@@ -108,11 +108,11 @@ impl<'a> Extensions<'a> {
                     return None;
                 };
                 let mut ahead = reader;
-                let value = read_value(&mut ahead, key);
-                reader.skip(key).ok()?;
-                if let Some(value) = value {
+                if let Some(value) = read_value(&mut ahead, key) {
+                    reader = ahead;
                     return Some((key, value));
                 }
+                reader.skip(key).ok()?;
             }
             None
         })
@@ -153,9 +153,12 @@ impl ExtensionsBuf {
         }
         let at = self.position_of(key)?;
         // Written behind the others, which is where it nearly always belongs.
-        let behind = self.raw.split_off(at);
+        let behind = self.raw.len().saturating_sub(at);
+        self.raw.reserve(most_bytes(value));
         write_pair(&mut self.raw, key, value);
-        self.raw.extend_from_slice(&behind);
+        if let Some(moved) = self.raw.get_mut(at..) {
+            moved.rotate_left(behind);
+        }
         self.pairs = self.pairs.saturating_add(1);
         Ok(())
     }
@@ -188,6 +191,7 @@ impl From<Extensions<'_>> for ExtensionsBuf {
     /// Keeps what can be handed up, in canonical form.
     fn from(borrowed: Extensions<'_>) -> Self {
         let mut owned = Self::new();
+        owned.raw.reserve(borrowed.raw.len());
         // They ascend and are capped already. Whoever looked for the place of each would take minutes for what one header can hold.
         for (key, value) in borrowed.iter() {
             write_pair(&mut owned.raw, key, &value);
@@ -195,6 +199,21 @@ impl From<Extensions<'_>> for ExtensionsBuf {
         }
         owned
     }
+}
+
+/// Room for a key and its value, where no number and no length is above 65 535.
+fn most_bytes(value: &ExtensionValue<'_>) -> usize {
+    const HEAD_BYTES: usize = 3;
+    let items = match value {
+        ExtensionValue::Item(item) => std::slice::from_ref(item),
+        ExtensionValue::List(items) => items,
+    };
+    let sizes = items.iter().map(|item| match item {
+        ExtensionItem::Uint(_) => HEAD_BYTES,
+        ExtensionItem::Text(text) => text.len().saturating_add(HEAD_BYTES),
+        ExtensionItem::Bytes(bytes) => bytes.len().saturating_add(HEAD_BYTES),
+    });
+    sizes.fold(2 * HEAD_BYTES, usize::saturating_add)
 }
 
 fn write_pair(out: &mut Vec<u8>, key: u64, value: &ExtensionValue<'_>) {

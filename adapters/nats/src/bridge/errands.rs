@@ -6,8 +6,10 @@ mod tries;
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::iter;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
@@ -91,12 +93,13 @@ impl Errand {
                 return outcome;
             }
         };
+        // Questions are boxed: every message for a stream would carry room for them.
         match &self.config.to {
             Target::Ask(answers) => {
                 let within = self.config.route.timeout;
-                ask::ask(&api.line, message, *answers, within, until).await
+                Box::pin(ask::ask(&api.line, message, *answers, within, until)).await
             }
-            Target::Get { bucket } => store::get(api, bucket, &message.subject).await,
+            Target::Get { bucket } => Box::pin(store::get(api, bucket, &message.subject)).await,
             Target::Put { bucket } => match store::to_key(message, bucket) {
                 Ok(message) => self.store(api, metrics, envelope, message, None).await,
                 Err(outcome) => outcome,
@@ -189,10 +192,18 @@ impl Errands {
                     }
                     Err(end) => return Err(end),
                 },
-                Some(()) = on_their_way.next(), if !on_their_way.is_empty() => {}
+                Some(()) = on_their_way.next(), if !on_their_way.is_empty() => {
+                    // One read brings many answers.
+                    while on_their_way.next().now_or_never().flatten().is_some() {}
+                }
                 delivery = self.deliveries.next(), if leaves.is_none() && on_their_way.len() < max => {
                     match delivery {
-                        Some(delivery) => on_their_way.push(errand(delivery)),
+                        Some(first) => {
+                            // With those behind it, so that they leave in one write.
+                            let behind = iter::from_fn(|| self.deliveries.try_next());
+                            let all = iter::once(first).chain(behind).take(max - on_their_way.len());
+                            on_their_way.extend(all.map(errand));
+                        }
                         None => leaves = Some((End::SHUTDOWN, Instant::now() + seat.drain)),
                     }
                 }

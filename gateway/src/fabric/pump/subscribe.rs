@@ -167,7 +167,12 @@ async fn fan_in(
         // Called is taken; what becomes of it is counted below.
         return drop(place.call(envelope));
     }
-    // Beside each other: a route that has no room holds up its own copies only.
+    // Boxed: the copies of a single route would carry room for it.
+    Box::pin(enter_all(first, others, envelope)).await;
+}
+
+/// Beside each other: a route that has no room holds up its own copies only.
+async fn enter_all(first: &Feed, others: Vec<&Feed>, envelope: Envelope) {
     let others = others.into_iter().map(|feed| {
         let mut copy = envelope.clone();
         copy.route = feed.route.id().clone();

@@ -217,16 +217,17 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Heads that are one byte long, which nearly all of ours are: measured, this halves a decode.
+/// Heads of one byte, as nearly all of ours are, or of two, as extension keys are: measured, this halves a decode.
 ///
 /// `None` is no verdict: the pull decoder judges everything else.
 #[inline]
 fn short_head(bytes: &[u8]) -> Option<(Header, &[u8])> {
     let (&initial, rest) = bytes.split_first()?;
-    let value = initial & 0x1F;
-    if value >= 24 {
-        return None;
-    }
+    let (value, rest) = match (initial & 0x1F, rest) {
+        (value @ ..24, rest) => (value, rest),
+        (24, [value, rest @ ..]) => (*value, rest),
+        _ => return None,
+    };
     let len = Some(usize::from(value));
     let header = match initial >> 5 {
         0 => Header::Positive(value.into()),
@@ -263,16 +264,16 @@ mod tests {
     #[test]
     fn short_heads_agree_with_the_pull_decoder() {
         let mut taken = 0;
-        for initial in 0..=u8::MAX {
-            let bytes = [initial, 0x01];
+        for bytes in (0..=u16::MAX).map(u16::to_be_bytes) {
             let Some((header, rest)) = short_head(&bytes) else {
                 continue;
             };
             let mut slow = Reader::new(&bytes);
-            assert_eq!(slow.pull_any(), Ok(header), "{initial:#04x}");
+            assert_eq!(slow.pull_any(), Ok(header), "{bytes:02x?}");
             assert_eq!(slow.rest(), rest);
             taken += 1;
         }
-        assert_eq!((taken, short_head(&[])), (5 * 24, None));
+        assert_eq!((taken, short_head(&[])), (5 * 25 * 256, None));
+        assert_eq!(short_head(&[24]), None);
     }
 }

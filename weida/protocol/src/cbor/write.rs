@@ -56,6 +56,8 @@ impl<'a, B: BufMut> Writer<'a, B> {
         // as much and writes the same.
         let short = match header {
             Header::Positive(value) if value < 24 => Some(value),
+            Header::Bytes(Some(len)) if len < 24 => Some(0x40 | len as u64),
+            Header::Array(Some(len)) if len < 24 => Some(0x80 | len as u64),
             Header::Text(Some(len)) if len < 24 => Some(0x60 | len as u64),
             Header::Map(Some(len)) if len < 24 => Some(0xA0 | len as u64),
             _ => None,

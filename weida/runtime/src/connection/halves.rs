@@ -10,6 +10,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::future::{Either, FutureExt as _};
 use quinn::{ReadError, VarInt, WriteError};
 use tokio::io::ReadBuf;
 
@@ -33,7 +34,7 @@ enum SendKind {
     Quic(quinn::SendStream),
     /// A stream inside this process.
     Inproc(PipeWriter),
-    /// A stream on a local socket. Boxed, so that the others stay small.
+    /// A stream on a local socket. Boxed, as its futures are, so that the others stay small.
     Unix(Box<UnixSend>),
 }
 
@@ -96,7 +97,7 @@ impl SendHalf {
                 .await
                 .map_err(SendFail::from),
             SendKind::Inproc(pipe) => pipe.write_chunks(chunks).await,
-            SendKind::Unix(stream) => stream.write_chunks(chunks).await,
+            SendKind::Unix(stream) => Box::pin(stream.write_chunks(chunks)).await,
         }
     }
 
@@ -108,7 +109,7 @@ impl SendHalf {
     /// As [`SendHalf::write_chunks`].
     pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendFail> {
         if let SendKind::Unix(stream) = &mut self.stream {
-            stream.write_last(chunks).await?;
+            Box::pin(stream.write_last(chunks)).await?;
             self.ended = true;
             return Ok(());
         }
@@ -152,24 +153,10 @@ impl SendHalf {
     /// Resolves once the peer's transport holds every byte and the FIN, or
     /// never will. Independent of this half's life.
     pub(crate) fn settled(&self) -> impl Future<Output = Result<(), SendFail>> + Send + use<> {
-        let settling = match &self.stream {
-            SendKind::Quic(stream) => Settling::Quic(stream.stopped()),
-            SendKind::Inproc(pipe) => Settling::Inproc(pipe.settled()),
-            SendKind::Unix(stream) => Settling::Unix(stream.settled()),
-        };
-        async move {
-            match settling {
-                Settling::Quic(stopped) => match stopped.await {
-                    Ok(None) => Ok(()),
-                    Ok(Some(code)) => Err(SendFail::Stopped(code.into_inner())),
-                    Err(quinn::StoppedError::ConnectionLost(error)) => {
-                        Err(SendFail::Lost(error.into()))
-                    }
-                    Err(quinn::StoppedError::ZeroRttRejected) => Err(SendFail::Closed),
-                },
-                Settling::Inproc(settled) => settled.await,
-                Settling::Unix(settled) => settled.await,
-            }
+        match &self.stream {
+            SendKind::Quic(stream) => Either::Left(stream.stopped().map(receipt)),
+            SendKind::Inproc(pipe) => Either::Right(Either::Left(pipe.settled())),
+            SendKind::Unix(stream) => Either::Right(Either::Right(Box::pin(stream.settled()))),
         }
     }
 }
@@ -185,11 +172,14 @@ impl SendHalf {
     }
 }
 
-/// The wait for a receipt, one shape per transport.
-enum Settling<Q, I, U> {
-    Quic(Q),
-    Inproc(I),
-    Unix(U),
+/// What the end of a QUIC stream says about its bytes.
+fn receipt(stopped: Result<Option<VarInt>, quinn::StoppedError>) -> Result<(), SendFail> {
+    match stopped {
+        Ok(None) => Ok(()),
+        Ok(Some(code)) => Err(SendFail::Stopped(code.into_inner())),
+        Err(quinn::StoppedError::ConnectionLost(error)) => Err(SendFail::Lost(error.into())),
+        Err(quinn::StoppedError::ZeroRttRejected) => Err(SendFail::Closed),
+    }
 }
 
 impl Drop for SendHalf {

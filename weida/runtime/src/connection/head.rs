@@ -190,7 +190,7 @@ impl Frame {
     /// [`Error::LimitExceeded`] when a field is above its cap, before anything
     /// is sent.
     pub(crate) fn encode(kind: FrameKind, header: &impl FrameHeader) -> Result<Self> {
-        let mut bytes = BytesMut::with_capacity(64);
+        let mut bytes = BytesMut::with_capacity(128);
         encode_frame(kind, header, &mut bytes).map_err(|_| Error::LimitExceeded(None))?;
         let preamble_bytes = match weida_protocol::decode_preamble(&bytes, u64::MAX) {
             Ok(weida_protocol::Decoded::Value { consumed, .. }) => consumed,

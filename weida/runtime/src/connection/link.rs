@@ -21,7 +21,7 @@ pub(crate) enum Link {
     Quic(quinn::Connection),
     /// One end of a link inside this process.
     Inproc(End),
-    /// A group of local sockets.
+    /// A group of local sockets. Its futures are boxed, or those of every other link would be as large.
     Unix(Group),
 }
 
@@ -118,7 +118,7 @@ impl Link {
                 Err(error) => Err(OpenFail::Gone(Gone::Quic(error))),
             },
             Self::Inproc(end) => end.open_uni().await.map(SendHalf::inproc),
-            Self::Unix(group) => group.open_uni().await.map(SendHalf::unix),
+            Self::Unix(group) => Box::pin(group.open_uni()).await.map(SendHalf::unix),
         }
     }
 
@@ -134,7 +134,7 @@ impl Link {
                 Ok((SendHalf::inproc(send), RecvHalf::Inproc(recv)))
             }
             Self::Unix(group) => {
-                let (send, recv) = group.open_bi().await?;
+                let (send, recv) = Box::pin(group.open_bi()).await?;
                 Ok((SendHalf::unix(send), RecvHalf::unix(recv)))
             }
         }

@@ -69,7 +69,7 @@ impl Connection {
     /// that is possible: an order is not a guarantee.
     pub(crate) async fn make_way_for_reports(&self, meta: &TransferMeta) {
         if !meta.report.is_empty()
-            && let Err(error) = self.make_way_for_copies().await
+            && let Err(error) = Box::pin(self.make_way_for_copies()).await
         {
             tracing::debug!(%error, "no report can come back on this socket");
         }

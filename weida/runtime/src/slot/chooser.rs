@@ -42,7 +42,7 @@ impl Chooser {
                 Pick::Live(connection, slot) => return Ok((connection, slot)),
                 Pick::Dead(error) => return Err(error),
                 Pick::Never => return Err(Error::NotConnected),
-                Pick::Down => self.wait().await?,
+                Pick::Down => Box::pin(self.wait()).await?,
             }
         }
     }
@@ -55,10 +55,11 @@ impl Chooser {
             if !slot.live().is_some_and(|live| live.is(connection)) {
                 return Ok(());
             }
-            self.wait().await?;
+            Box::pin(self.wait()).await?;
         }
     }
 
+    /// Rare, and awaited in a box: every send would carry room for its timer.
     async fn wait(&mut self) -> Result<()> {
         let changed = self.changes.changed();
         let result = match self.deadline {

@@ -1,13 +1,13 @@
 //! The receipt of a finished transfer.
 
 use std::fmt;
-use std::pin::pin;
 
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 
 use super::failure::{TransferFailure, stop_of};
-use crate::connection::{Connection, InUse, SendHalf, closing};
+use crate::connection::{Connection, InUse, SendFail, SendHalf, closing};
+use crate::shared::Shared;
 
 /// The transport receipt of a finished transfer.
 ///
@@ -61,55 +61,35 @@ impl Delivery {
     ///
     /// As [`Delivery::delivered`].
     pub async fn settled(mut self) -> Result<(), TransferFailure> {
-        let stream = self.stream.take().expect("taken only here and on drop");
-        let waiting = Waiting {
-            stream: Some(stream),
-            delivery: &self,
-        };
-        waiting.settle().await
-    }
-}
-
-/// Puts the stream back under the drain's eye when the wait is dropped.
-struct Waiting<'a> {
-    stream: Option<SendHalf>,
-    delivery: &'a Delivery,
-}
-
-impl Waiting<'_> {
-    async fn settle(mut self) -> Result<(), TransferFailure> {
-        let stream = self.stream.as_mut().expect("present until settled");
-        let connection = &self.delivery.connection;
-        let settled = match self.delivery.deadline {
-            None => stream.settled().await,
-            Some(deadline) => {
-                let exec = connection.shared().exec.clone();
-                let mut expired = pin!(exec.sleep_until(deadline));
-                let mut settled = pin!(stream.settled());
-                tokio::select! {
-                    biased;
-                    settled = &mut settled => settled,
-                    () = &mut expired => {
-                        stream.reset(weida_core::codes::CANCELED);
-                        self.stream = None;
-                        connection.shared().count_expired();
-                        return Err(Error::Expired.into());
-                    }
-                }
-            }
+        // It stays here meanwhile, so that a wait that is given up is parked like one that never began.
+        let stream = self.stream.as_mut().expect("taken only here and on drop");
+        let shared = self.connection.shared();
+        let settled = match self.deadline {
+            None => Some(stream.settled().await),
+            // Boxed: most transfers have no deadline, and many wait at once.
+            Some(deadline) => Box::pin(settled_by(shared, stream, deadline)).await,
         };
         self.stream = None;
-        settled.map_err(|fail| {
+        settled.ok_or(Error::Expired)?.map_err(|fail| {
             let stop = stop_of(&fail);
             TransferFailure::new(closing::receipt_error(fail), stop)
         })
     }
 }
 
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        if let Some(stream) = self.stream.take() {
-            park(&self.delivery.connection, stream, self.delivery.deadline);
+/// The receipt; `None` when the deadline came first, and the stream is reset.
+async fn settled_by(
+    shared: &Shared,
+    stream: &mut SendHalf,
+    deadline: Instant,
+) -> Option<Result<(), SendFail>> {
+    tokio::select! {
+        biased;
+        settled = stream.settled() => Some(settled),
+        () = shared.exec.sleep_until(deadline) => {
+            stream.reset(weida_core::codes::CANCELED);
+            shared.count_expired();
+            None
         }
     }
 }
@@ -131,16 +111,7 @@ fn park(connection: &Connection, mut stream: SendHalf, deadline: Option<Instant>
     let connection = InUse::of(connection.clone());
     let shared = connection.shared().clone();
     shared.tasks.spawn(async move {
-        let exec = &connection.shared().exec;
-        let settled = stream.settled();
-        tokio::select! {
-            biased;
-            _ = settled => {}
-            () = exec.sleep_until(deadline) => {
-                stream.reset(weida_core::codes::CANCELED);
-                connection.shared().count_expired();
-            }
-        }
+        drop(settled_by(connection.shared(), &mut stream, deadline).await);
     });
 }
 

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -79,7 +80,7 @@ impl Connection {
 
     /// Opens a channel.
     pub(crate) async fn channel(&self) -> Result<Channel, Fault> {
-        let inner = self.inner.create_channel().await.map_err(failed)?;
+        let inner = Arc::new(self.inner.create_channel().await.map_err(failed)?);
         let returns = self.returns.clone();
         Ok(Channel { inner, returns })
     }
@@ -158,7 +159,8 @@ impl Events {
 /// One channel; a route has its own, so that what one does wrong closes nobody else's.
 #[derive(Debug, Clone)]
 pub(crate) struct Channel {
-    inner: lapin::Channel,
+    /// Every publish holds it, and a clone of the library's is a dozen reference counts.
+    inner: Arc<lapin::Channel>,
     returns: Returns,
 }
 
@@ -324,21 +326,23 @@ impl Channel {
         properties: Properties,
         payload: Bytes,
     ) -> Confirmation {
-        let (channel, returns) = (self.inner.clone(), self.returns.clone());
-        let (key, id) = (routing_key.to_owned(), properties.message_id.clone());
-        let spelled: Result<_, Fault> = (|| {
-            let names = (short(exchange)?, short(routing_key)?);
-            Ok((names, to_properties(properties)?))
-        })();
+        let (channel, returns) = (Arc::clone(&self.inner), self.returns.clone());
+        let (writer, key) = (Arc::clone(&channel), routing_key.to_owned());
+        let id = properties.message_id.clone();
+        let options = BasicPublishOptions {
+            mandatory,
+            immediate: false,
+        };
+        let names = short(exchange).and_then(|exchange| Ok((exchange, short(routing_key)?)));
+        // In a box that goes when it is written: the wait for the broker is long, and needs little.
+        let written = Box::pin(async move {
+            let ((exchange, key), properties) = (names?, to_properties(properties)?);
+            let written = writer.basic_publish(exchange, key, options, &payload, properties);
+            written.await.map_err(failed)
+        });
         Box::pin(async move {
-            let ((exchange, routing_key), properties) = spelled?;
-            let options = BasicPublishOptions {
-                mandatory,
-                immediate: false,
-            };
-            let confirm =
-                channel.basic_publish(exchange, routing_key, options, &payload, properties);
-            let confirmed = confirm.await.map_err(failed)?.await.map_err(failed)?;
+            let confirm = written.await?;
+            let confirmed = confirm.await.map_err(failed)?;
             // What went nowhere is acknowledged all the same.
             if returns.take(channel.id(), &key, id.as_deref().unwrap_or_default()) {
                 return Ok(Answer::Unroutable);

@@ -68,7 +68,9 @@ impl Errand {
             Err(error) => {
                 debug!(%error, "the stream did not take a message");
                 match error {
-                    ApiError::Unsent(Unsent::Nobody) => self.unanswered(api, &subject).await,
+                    ApiError::Unsent(Unsent::Nobody) => {
+                        Box::pin(self.unanswered(api, &subject)).await
+                    }
                     error => of_api_error(&error),
                 }
             }
