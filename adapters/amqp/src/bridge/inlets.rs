@@ -41,6 +41,10 @@ const AWAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 /// Messages that may go on without their links.
 const MAX_ORPHANS: usize = 1024;
 
+/// Messages of one lane that enter their route before other tasks have a turn. Whoever sends them on is one of those, and would
+/// begin only when a link's whole credit is in.
+const TURN: usize = 32;
+
 /// One address that clients send to.
 #[derive(Debug)]
 pub(crate) struct Inlet {
@@ -367,16 +371,22 @@ impl Inlets {
         }
     }
 
-    /// Moves what waits into routes that are ready; true when something moved.
+    /// Moves what waits into routes that are ready; true when something moved and the task may go on. After a whole
+    /// [`TURN`] it is woken instead.
     fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut moved = false;
+        let (mut moved, mut yields) = (false, false);
         let lanes = self
             .lanes
             .iter_mut()
             .map(|(place, lane)| (Some(*place), lane));
         let orphans = self.orphans.iter_mut().map(|lane| (None, lane));
         for (place, lane) in lanes.chain(orphans) {
+            let mut turn = 0..TURN;
             while !lane.parked.is_empty() && lane.paused_until.is_none() {
+                if turn.next().is_none() {
+                    yields = true;
+                    break;
+                }
                 let Poll::Ready(ready) = lane.service.poll_ready(cx) else {
                     break;
                 };
@@ -434,7 +444,10 @@ impl Inlets {
             }
         }
         self.orphans.retain(|lane| !lane.parked.is_empty());
-        moved
+        if yields {
+            cx.waker().wake_by_ref();
+        }
+        moved && !yields
     }
 
     fn land(&mut self, flight: Flight, result: &Result<Outcome, FabricError>) {
