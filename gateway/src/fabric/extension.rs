@@ -44,6 +44,8 @@ struct Base {
     source: Option<(&'static str, Box<str>)>,
     via: Via,
     extensions: ExtensionsBuf,
+    /// Its headers, and the same keys with 66 among them: many sources say the same each time.
+    headers: (Meta, ExtensionsBuf),
 }
 
 impl Stamp {
@@ -60,19 +62,19 @@ impl Stamp {
             tracestate: trace
                 .and_then(|it| it.state.clone())
                 .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
-            extensions: self.base(envelope)?,
+            extensions: match &envelope.given_up {
+                None => self.keys(envelope, &envelope.meta)?,
+                Some(given_up) => {
+                    let mut headers = envelope.meta.clone();
+                    for (name, value) in given_up.headers("gateway.") {
+                        // Where the message's own headers take all the room they count more.
+                        let _: Result<(), MetaError> = headers.push(name, value);
+                    }
+                    self.keys(envelope, &headers)?
+                }
+            },
             ..TransferMeta::default()
         };
-        if let Some(given_up) = &envelope.given_up {
-            let mut headers = envelope.meta.clone();
-            for (name, value) in given_up.headers("gateway.") {
-                // Where the message's own headers take all the room they count more.
-                let _: Result<(), MetaError> = headers.push(name, value);
-            }
-            insert(&mut meta.extensions, META, &list(&headers))?;
-        } else if !envelope.meta.is_empty() {
-            insert(&mut meta.extensions, META, &list(&envelope.meta))?;
-        }
         if let Some(at) = envelope.expires_at {
             let left = at.saturating_duration_since(Instant::now());
             // Rounded up: a message that still lives must not leave with a lifetime of 0.
@@ -97,24 +99,37 @@ impl Stamp {
         meta
     }
 
-    fn base(&self, envelope: &Envelope) -> Result<ExtensionsBuf, DropCause> {
+    /// Keys 64 to 67.
+    fn keys(&self, envelope: &Envelope, headers: &Meta) -> Result<ExtensionsBuf, DropCause> {
         let session = envelope.session.as_deref();
         if let Some(base) = self.base.get()
             && base.via == envelope.via
             && is_from(base.source.as_ref(), session)
         {
-            return Ok(base.extensions.clone());
+            return match &base.headers {
+                (same, all) if same == headers => Ok(all.clone()),
+                _ => with_headers(&base.extensions, headers),
+            };
         }
         let extensions = encode_base(&envelope.via, session)?;
-        let source = session.map(|session| (session.adapter, session.listener.as_ref().into()));
+        let all = with_headers(&extensions, headers)?;
         // Only the first shape is kept; it is the common one.
         let _first = self.base.get_or_init(|| Base {
-            source,
+            source: session.map(|it| (it.adapter, it.listener.as_ref().into())),
             via: envelope.via.clone(),
-            extensions: extensions.clone(),
+            extensions,
+            headers: (headers.clone(), all.clone()),
         });
-        Ok(extensions)
+        Ok(all)
     }
+}
+
+fn with_headers(base: &ExtensionsBuf, headers: &Meta) -> Result<ExtensionsBuf, DropCause> {
+    let mut all = base.clone();
+    if !headers.is_empty() {
+        insert(&mut all, META, &list(headers))?;
+    }
+    Ok(all)
 }
 
 fn is_from(source: Option<&(&'static str, Box<str>)>, session: Option<&SessionRef>) -> bool {
@@ -234,4 +249,26 @@ pub(super) fn describe(meta: &IncomingMeta, now: Instant) -> Result<Described, D
         described.expires_at = now.checked_add(Duration::from_millis(millis));
     }
     Ok(described)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use weida_bridge::RouteId;
+
+    use super::*;
+
+    #[test]
+    fn no_message_gets_the_headers_of_the_first_one() {
+        let used = Stamp::default();
+        for value in [Some("1"), Some("1"), Some("2"), None, Some("1")] {
+            let route = RouteId::new("r");
+            let mut envelope = Envelope::new(route, Topic::default(), Bytes::new(), Instant::now());
+            if let Some(value) = value {
+                envelope.meta.push("name", value).unwrap();
+            }
+            let keys = |stamp: &Stamp| stamp.meta(&envelope).unwrap().extensions;
+            assert_eq!(keys(&used), keys(&Stamp::default()), "{value:?}");
+        }
+    }
 }

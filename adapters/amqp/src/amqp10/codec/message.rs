@@ -91,7 +91,7 @@ impl Message {
         let mut message = Self::default();
         while !reader.is_empty() {
             let code = reader.descriptor()?;
-            let from = reader.remainder();
+            let from = bytes.len().saturating_sub(reader.left());
             if !matches!(code, 0x75..=0x77) {
                 bounded(&reader)?;
             } else if message.body.len() >= MAX_BODY_SECTIONS {
@@ -114,8 +114,7 @@ impl Message {
                 0x76 | 0x77 => {
                     // Handed on as it came: a body of small values would take many times its bytes.
                     reader.skip()?;
-                    let size = from.len().saturating_sub(reader.left());
-                    let bytes = from.slice(..size);
+                    let bytes = bytes.slice(from..bytes.len().saturating_sub(reader.left()));
                     message.body.push(match code {
                         0x76 => Section::Sequence(bytes),
                         _ => Section::Value(short_value(&bytes), bytes),
