@@ -1,6 +1,6 @@
 # The gateway alone: one static binary and the public certificate authorities. No shell, no package manager.
 #
-#   docker build -f docker/Dockerfile -t weida-gateway .
+#   docker build -f docker/Dockerfile -t weida-gateway:local .
 #
 # `docker/build` makes the same image from a binary that cargo has built outside.
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
@@ -26,6 +26,10 @@ LABEL org.opencontainers.image.title="weida-gateway" \
 # With it come /var/lib/weida-gateway, where any user may write, and /etc/weida-gateway, where the configuration is mounted.
 COPY --from=binary /image/ /
 VOLUME /var/lib/weida-gateway
+# `init` writes here, for a container of the image that the variable names.
+WORKDIR /etc/weida-gateway
+ARG IMAGE=weida-gateway:local
+ENV WEIDA_GATEWAY_IMAGE="$IMAGE"
 USER 65532:65532
 ENV PATH=/ SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 STOPSIGNAL SIGTERM

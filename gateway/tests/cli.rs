@@ -774,11 +774,85 @@ fn init_writes_a_configuration_that_check_takes() {
     assert!(text(&again.stderr).contains("not overwritten"));
 }
 
+/// What `init --offline` writes with these arguments and answers, if `check --strict` finds nothing in it.
+fn initialised(folder: &Path, arguments: &str, answers: &str) -> toml::Table {
+    for command in [
+        &format!("init --offline {arguments}"),
+        "-c gateway.toml check --strict",
+    ] {
+        let words: Vec<&str> = command.split_whitespace().collect();
+        let done = gateway(folder, &words, answers);
+        assert_eq!(done.status.code(), Some(0), "{}", text(&done.stderr));
+    }
+    let file = std::fs::read_to_string(folder.join("gateway.toml"));
+    file.unwrap().parse().unwrap()
+}
+
+#[test]
+fn init_joins_each_broker_to_each_that_takes_messages() {
+    let across = |more: &str| {
+        let brokers = [
+            "mqtt://a",
+            "amqps://b",
+            "nats://c",
+            "tcp://d:1",
+            "amqp10://e#q",
+        ];
+        let arguments = brokers.map(|it| format!("--broker {it} ")).concat() + more;
+        let file = initialised(tempfile::tempdir().unwrap().path(), &arguments, "");
+        let routes = file["route"].as_array().unwrap().iter();
+        let names = routes.map(|it| it["name"].as_str().unwrap());
+        names
+            .filter(|it| it.contains("-to-"))
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    assert_eq!(
+        across(""),
+        "mqtt-to-amqp mqtt-to-nats amqp-to-mqtt amqp-to-nats nats-to-mqtt nats-to-amqp zmq-to-mqtt zmq-to-amqp zmq-to-nats"
+    );
+    assert_eq!(across("--weida-only"), "");
+}
+
+#[test]
+fn init_takes_answers_from_a_pipe() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    let secret = folder.path().join("secret");
+    std::fs::write(&secret, "s3cret").unwrap();
+    std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let file = initialised(folder.path(), "", "mqtts://gw@a\nplant/#\n\nsecret\n");
+    assert_eq!(file["route"][0]["from"]["filter"].as_str(), Some("plant/#"));
+    // Wherever the folder is mounted.
+    assert_eq!(file["broker"][0]["password_file"].as_str(), Some("secret"));
+}
+
+#[test]
+fn init_opens_no_more_than_the_network_of_a_container_needs() {
+    let tokens = [("host", "127.0.0.1"), ("plant", "0.0.0.0")].map(|(network, ip)| {
+        let folder = tempfile::tempdir().unwrap();
+        let arguments =
+            format!("--image i --network {network} --broker mqtt://a --weida 127.0.0.1:7");
+        let file = initialised(folder.path(), &arguments, "");
+        let binds = [&file["listen"][0], &file["listen"][1], &file["admin"]];
+        let binds = binds.map(|it| it["bind"].as_str().unwrap());
+        assert_eq!(binds, [7, 1884, 7480].map(|port| format!("{ip}:{port}")));
+        let token = folder.path().join("admin_token");
+        assert_eq!(mode(&token), 0o600);
+        std::fs::read(token).unwrap()
+    });
+    assert_ne!(tokens[0], tokens[1]);
+}
+
 #[test]
 fn init_says_what_it_has_to_know() {
     let folder = tempfile::tempdir().unwrap();
-    let rows: [(&[&str], &str); 4] = [
+    let rows: [(&[&str], &str); 5] = [
         (&["init"], "say what to join"),
+        (
+            &["init", "--image=i", "--network=n", "--broker=mqtt://[::1]"],
+            "own container",
+        ),
         (&["init", "--broker", "http://x"], "an address is"),
         (&["init", "--broker", "mqtt://gw@x"], "--password-file"),
         (

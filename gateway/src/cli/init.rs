@@ -1,20 +1,25 @@
 //! `init`: writes a configuration that joins the brokers that are there, tries them, and shows what `check` says of it. `[issue 9]`
 
+mod across;
 mod broker;
+mod container;
 mod file;
 mod tries;
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::io::{BufRead as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use argon2::password_hash::rand_core::{OsRng, RngCore as _};
 use clap::Args;
 
-use super::{Common, FAILED, NO_BROKER, OK, USAGE, check, ports, terminal};
+use super::{Common, NO_BROKER, OK, USAGE, check, ports, terminal};
 use crate::config::Config;
 use crate::identity;
 use broker::{AddressError, Broker, FORMS, Kind};
+use container::Container;
 use file::Plan;
 
 #[derive(Debug, Args)]
@@ -27,12 +32,27 @@ pub(super) struct Arguments {
     /// File with the password of the users in the addresses.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Where the gateway serves MQTT clients itself, for example 127.0.0.1:1884.
+    /// Join each broker to weida peers only. Otherwise what is read at one is copied to all the others.
+    #[arg(long)]
+    weida_only: bool,
+    /// Where the gateway serves MQTT clients itself. Default: nowhere; with --image 127.0.0.1:1884, unless --weida-only.
     #[arg(long, value_name = "ADDR")]
-    serve_mqtt: Option<std::net::SocketAddr>,
-    /// Folder for the key and what waits on the disk, from the folder of the configuration.
-    #[arg(long, value_name = "DIR", default_value = "data")]
-    data_dir: PathBuf,
+    serve_mqtt: Option<SocketAddr>,
+    /// Where weida peers connect. Everybody who reaches it may use the routes, until the grant in the file names keys.
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
+    weida: SocketAddr,
+    /// The page, health and metrics.
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7480")]
+    admin: SocketAddr,
+    /// Folder for the key and what waits on the disk, from the folder of the configuration. Default: `data`; with --image its volume.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Write the file for a container of this image, and say how to start that. The image sets this itself.
+    #[arg(long, value_name = "NAME", env = "WEIDA_GATEWAY_IMAGE")]
+    image: Option<String>,
+    /// The network of that container. Default: `host`; in any other the addresses above are where its ports are published.
+    #[arg(long, value_name = "NAME", requires = "image")]
+    network: Option<String>,
     /// Write the file, and try nothing.
     #[arg(long)]
     offline: bool,
@@ -40,6 +60,8 @@ pub(super) struct Arguments {
 
 /// Where the file is written when `--config` names no other place.
 const FILE: &str = "gateway.toml";
+/// Beside the usual port, which a broker has.
+const CLIENTS_PORT: u16 = 1884;
 /// How long somebody at an address may take to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -52,7 +74,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             path.display()
         ));
     }
-    let plan = match plan(arguments) {
+    let plan = match plan(arguments, &path) {
         Ok(plan) => plan,
         Err(code) => return code,
     };
@@ -61,10 +83,9 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             terminal::note(format!("{}: {}", broker.url, knock(broker)));
         }
     }
-    if let Err(error) = write_new(&path, &plan.to_string()) {
-        return terminal::fail_with(format!("{}: {error}", path.display()));
+    if let Err(code) = write_files(&plan, &path) {
+        return code;
     }
-    terminal::note(format!("wrote {}", path.display()));
     let common = Common {
         config: Some(path.clone()),
         ..common.clone()
@@ -83,6 +104,9 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         if let Ok((config, _)) = common.load() {
             say_what_to_try(&config, &plan, &path);
         }
+    } else if let Some(container) = &plan.container {
+        let start = container.start(&plan, &path);
+        terminal::note(format!("once that is mended, start it:\n\n  {start}\n"));
     }
     code
 }
@@ -94,9 +118,12 @@ fn say_what_to_try(config: &Config, plan: &Plan, path: &Path) {
         .collect();
     if !taken.is_empty() {
         terminal::note(format!(
-            "another program has {}, perhaps a quickstart that still runs: end it first, or change `bind`",
+            "another program has {}, perhaps a quickstart or a demo that still runs: end it first, or change `bind`",
             taken.join(" and ")
         ));
+    }
+    if let Some(container) = &plan.container {
+        return terminal::note(tries::with_an_engine(plan, container, path));
     }
     terminal::note(format!(
         "start it with `weida-gateway --config {} run`",
@@ -127,7 +154,7 @@ fn key(config: &Config) -> Option<weida::Fingerprint> {
     identity.ok()?.fingerprint().ok()
 }
 
-fn plan(arguments: &Arguments) -> Result<Plan, u8> {
+fn plan(arguments: &Arguments, path: &Path) -> Result<Plan, u8> {
     let mut brokers = Vec::new();
     for url in &arguments.brokers {
         add(&mut brokers, url).map_err(|error| {
@@ -137,12 +164,7 @@ fn plan(arguments: &Arguments) -> Result<Plan, u8> {
     }
     let mut password_file = arguments.password_file.clone();
     if brokers.is_empty() && arguments.serve_mqtt.is_none() {
-        if !std::io::stdin().is_terminal() {
-            terminal::fail_with(
-                "say what to join: `--broker mqtt://HOST`, or `--serve-mqtt 127.0.0.1:1883`",
-            );
-            return Err(USAGE);
-        }
+        // Also without a terminal: `docker run -i` passes a person's answers through a pipe.
         ask_for_brokers(&mut brokers)?;
         if password_file.is_none() && brokers.iter().any(|it| it.user.is_some()) {
             password_file = Some(ask("File with the password: ")?.into());
@@ -156,13 +178,54 @@ fn plan(arguments: &Arguments) -> Result<Plan, u8> {
         ));
         return Err(USAGE);
     }
+    let container = container_for(arguments, &brokers)?;
+    // Who has only the image has no `weida` to see a message with.
+    let clients = (container.is_some() && !arguments.weida_only)
+        .then(|| (Ipv4Addr::LOCALHOST, CLIENTS_PORT).into());
+    let data_dir = container.as_ref().map_or("data", |_| container::DATA_DIR);
     Ok(Plan {
         brokers,
-        // Relative paths in the file start at the file, not here.
-        password_file: password_file.map(|it| std::path::absolute(&it).unwrap_or(it)),
-        serve_mqtt: arguments.serve_mqtt,
-        data_dir: arguments.data_dir.clone(),
+        password_file: password_file.map(|it| seen_from(path, it)),
+        weida_only: arguments.weida_only,
+        serve_mqtt: arguments.serve_mqtt.or(clients),
+        weida: arguments.weida,
+        admin: arguments.admin,
+        data_dir: arguments
+            .data_dir
+            .clone()
+            .unwrap_or_else(|| data_dir.into()),
+        container,
     })
+}
+
+fn container_for(arguments: &Arguments, brokers: &[Broker]) -> Result<Option<Container>, u8> {
+    let Some(image) = arguments.image.clone() else {
+        return Ok(None);
+    };
+    let network = arguments
+        .network
+        .as_deref()
+        .unwrap_or(container::HOST)
+        .to_owned();
+    let container = Container { image, network };
+    if container.is_apart()
+        && let Some(broker) = brokers.iter().find(|it| it.is_local())
+    {
+        terminal::fail_with(format!(
+            "in the network {} {} is the gateway's own container: name the broker's container or its machine, or use the network `host`",
+            container.network, broker.url
+        ));
+        return Err(USAGE);
+    }
+    Ok(Some(container))
+}
+
+/// How the configuration names a file. Relative paths start at its folder, so what lies there can be moved or mounted with it.
+fn seen_from(config: &Path, file: PathBuf) -> PathBuf {
+    let file = std::path::absolute(&file).unwrap_or(file);
+    let config = std::path::absolute(config).unwrap_or_default();
+    let beside = config.parent().and_then(|it| file.strip_prefix(it).ok());
+    beside.unwrap_or(&file).to_owned()
 }
 
 /// Each broker has a name of its own in the file.
@@ -178,7 +241,7 @@ fn add(brokers: &mut Vec<Broker>, url: &str) -> Result<(), AddressError> {
 
 fn ask_for_brokers(brokers: &mut Vec<Broker>) -> Result<(), u8> {
     terminal::note(format!(
-        "Which brokers are there? {FORMS}; who logs in stands in front of the host: `mqtt://USER@HOST`."
+        "Which brokers are there? {FORMS}; who logs in stands in front of the host: `mqtt://USER@HOST`. Ctrl-D gives up."
     ));
     let usual = ["mqtt://127.0.0.1", "amqp://127.0.0.1", "nats://127.0.0.1"];
     for url in usual {
@@ -232,8 +295,13 @@ fn ask(question: &str) -> Result<String, u8> {
     let mut answer = String::new();
     match asked.and_then(|()| std::io::stdin().lock().read_line(&mut answer)) {
         Ok(1..) => Ok(answer.trim().to_owned()),
-        // The person has gone.
-        Ok(0) | Err(_) => Err(FAILED),
+        Ok(0) | Err(_) => {
+            terminal::note("");
+            terminal::fail_with(
+                "no answer; say what to join: `--broker mqtt://HOST`, or `--serve-mqtt 127.0.0.1:1883`",
+            );
+            Err(USAGE)
+        }
     }
 }
 
@@ -258,11 +326,37 @@ fn reach(broker: &Broker) -> std::io::Result<()> {
     Err(last)
 }
 
-fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
+/// The configuration, and the token that it names unless there is one.
+fn write_files(plan: &Plan, path: &Path) -> Result<(), u8> {
+    let mut files = Vec::new();
+    let token = path.with_file_name(file::TOKEN_FILE);
+    if plan.has_token() && !token.exists() {
+        let random = [(); 3].map(|()| format!("{:016x}", OsRng.next_u64()));
+        files.push((&*token, random.concat() + "\n", 0o600));
+    }
+    files.push((path, plan.to_string(), 0o666));
+    for (file, text, mode) in files {
+        if let Err(error) = write_new(file, &text, mode) {
+            let code = terminal::fail_with(format!("{}: {error}", file.display()));
+            if plan.container.is_some() {
+                terminal::note(format!(
+                    r#"the container needs a folder that it may write: `{} -v "$PWD:/etc/weida-gateway"`; with a rootless engine `--user 0` is you"#,
+                    container::USER
+                ));
+            }
+            return Err(code);
+        }
+        terminal::note(format!("wrote {}", file.display()));
+    }
+    Ok(())
+}
+
+fn write_new(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     if let Some(folder) = path.parent().filter(|it| !it.as_os_str().is_empty()) {
         std::fs::create_dir_all(folder)?;
     }
-    let mut file = std::fs::File::create_new(path)?;
+    let mut options = std::fs::File::options();
+    let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }

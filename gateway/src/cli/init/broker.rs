@@ -165,6 +165,12 @@ impl Broker {
         Ok(broker)
     }
 
+    /// Whether its address means the machine, or the container, of whoever dials it.
+    pub(super) fn is_local(&self) -> bool {
+        let address = self.host.parse::<std::net::SocketAddr>();
+        self.host.starts_with("localhost:") || address.is_ok_and(|it| it.ip().is_loopback())
+    }
+
     /// Says what is read there.
     pub(super) fn read(&mut self, what: &str) -> Result<(), AddressError> {
         let is_odd = |it: char| it.is_whitespace() || it.is_control() || "\"'\\".contains(it);

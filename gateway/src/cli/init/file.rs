@@ -1,10 +1,12 @@
-//! The configuration that `init` writes: for each broker one route in and one out, with the words that explain them.
+//! The configuration that `init` writes: for each broker one route to weida peers and one back, with the words that explain them.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use super::across;
 use super::broker::{Broker, Kind};
+use super::container::Container;
 
 /// Everything that the file depends on.
 #[derive(Debug)]
@@ -12,8 +14,17 @@ pub(super) struct Plan {
     pub(super) brokers: Vec<Broker>,
     pub(super) password_file: Option<PathBuf>,
     pub(super) serve_mqtt: Option<SocketAddr>,
+    pub(super) weida_only: bool,
+    pub(super) weida: SocketAddr,
+    pub(super) admin: SocketAddr,
     pub(super) data_dir: PathBuf,
+    pub(super) container: Option<Container>,
 }
+
+/// The name of the gateway's own MQTT listener.
+pub(super) const CLIENTS: &str = "clients";
+/// Beside the configuration.
+pub(super) const TOKEN_FILE: &str = "admin_token";
 
 /// A TOML string, whatever stands in it.
 fn quoted(text: &str) -> String {
@@ -23,6 +34,7 @@ fn quoted(text: &str) -> String {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let data_dir = format!("data_dir = {}", quoted(&self.data_dir.to_string_lossy()));
+        let weida = format!("bind = \"{}\"", self.bind(self.weida));
         write!(
             f,
             r##"# Written by `weida-gateway init`; yours to edit. `weida-gateway --config THIS_FILE check` says what is wrong with it.
@@ -36,16 +48,16 @@ name = "gateway"                   # label in logs and metrics; not an identity
 [[listen]]                         # weida peers dial this, over UDP
 name = "weida"
 protocol = "weida"
-bind = "127.0.0.1:7443"            # for peers elsewhere "0.0.0.0:7443", once the grants below name them
+{weida:<34} # before peers of other machines can reach it, let the grants below name them
 require_client_identity = true     # a peer proves a key; the grants below decide what it may
 "##
         )?;
-        if let Some(address) = self.serve_mqtt {
+        if let Some(address) = self.serve_mqtt.map(|it| self.bind(it)) {
             write!(
                 f,
                 r##"
 [[listen]]                         # the gateway serves MQTT 3.1.1 and 5.0 clients itself
-name = "clients"
+name = "{CLIENTS}"
 protocol = "mqtt"
 bind = "{address}"
 auth = ["anonymous"]               # for logins: ["password"], a [[credential]] and, beyond loopback, `tls`
@@ -55,18 +67,49 @@ auth = ["anonymous"]               # for logins: ["password"], a [[credential]] 
         for broker in &self.brokers {
             self.write_broker(f, broker)?;
         }
-        f.write_str("\n# ---- what crosses ---------------------------------------------------------------------------\n")?;
+        f.write_str("\n# ---- what crosses to and from weida peers ---------------------------------------------------\n")?;
         if self.serve_mqtt.is_some() {
-            write_mqtt_routes(f, "clients", "listen", Kind::Mqtt.reads())?;
+            write_mqtt_routes(f, CLIENTS, "listen", Kind::Mqtt.reads())?;
         }
         for broker in &self.brokers {
             write_routes(f, broker)?;
         }
-        self.write_grants(f)
+        if !self.weida_only {
+            across::write(f, self)?;
+        }
+        self.write_grants(f)?;
+        self.write_admin(f)
     }
 }
 
 impl Plan {
+    /// Whether the page asks for one. Beyond loopback it has to.
+    pub(super) const fn has_token(&self) -> bool {
+        self.container.is_some() || !self.admin.ip().is_loopback()
+    }
+
+    fn bind(&self, at: SocketAddr) -> SocketAddr {
+        self.container.as_ref().map_or(at, |it| it.bind(at))
+    }
+
+    fn write_admin(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bind = self.bind(self.admin);
+        write!(
+            f,
+            r#"
+[admin]                            # the page for people, health, metrics
+bind = "{bind}"
+"#
+        )?;
+        if self.has_token() {
+            writeln!(
+                f,
+                r#"token_file = "{TOKEN_FILE}"         # the page asks for the line in it"#
+            )?;
+        }
+        Ok(())
+    }
+
     fn write_broker(&self, f: &mut fmt::Formatter<'_>, broker: &Broker) -> fmt::Result {
         let Broker { name, url, .. } = broker;
         match broker.kind {
@@ -126,7 +169,7 @@ pattern = "sub"
     }
 
     fn write_grants(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let served = self.serve_mqtt.map(|_| ("clients", true));
+        let served = self.serve_mqtt.map(|_| (CLIENTS, true));
         let brokers = self.brokers.iter();
         let brokers = brokers.map(|it| (it.name.as_str(), it.kind.takes()));
         let all: Vec<(&str, bool)> = served.into_iter().chain(brokers).collect();

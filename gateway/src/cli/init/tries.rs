@@ -1,7 +1,10 @@
 //! What `init` says to try: a subscriber at the gateway, and a message for it.
 
-use super::Plan;
+use std::path::Path;
+
 use super::broker::{Broker, Kind};
+use super::container::{Container, NAME};
+use super::file::{CLIENTS, Plan, TOKEN_FILE};
 
 /// The commands for the first that the gateway joins. `weida` is how peers dial it, without a path.
 pub(super) fn commands(plan: &Plan, weida: &str) -> String {
@@ -9,7 +12,7 @@ pub(super) fn commands(plan: &Plan, weida: &str) -> String {
         (Some(broker), _) => (broker.name.as_str(), publish(broker)),
         (None, Some(at)) => {
             let (host, port) = (at.ip().to_string(), at.port().to_string());
-            ("clients", Some(mosquitto_pub(&host, &port, "", "#")))
+            (CLIENTS, Some(mosquitto_pub(&host, &port, "", "#")))
         }
         (None, None) => return String::new(),
     };
@@ -18,6 +21,39 @@ pub(super) fn commands(plan: &Plan, weida: &str) -> String {
         Some(publish) => format!("{subscribe}\n  {publish}"),
         None => subscribe,
     }
+}
+
+/// All that is left to do for somebody who has a container engine and nothing else.
+pub(super) fn with_an_engine(plan: &Plan, container: &Container, file: &Path) -> String {
+    format!(
+        "start it, from this folder:\n\n  {}\n\n{}\
+         the page is at http://{}/ and asks for the line in {}\n\
+         `docker exec {NAME} weida-gateway status` says how it is, and `identity show` in place of `status` what weida peers dial",
+        container.start(plan, file),
+        crossing(plan, container).unwrap_or_default(),
+        plan.admin,
+        file.with_file_name(TOKEN_FILE).display(),
+    )
+}
+
+/// A reader at the gateway's MQTT listener, and a message for it: at a broker, where the same image has a client for one.
+fn crossing(plan: &Plan, container: &Container) -> Option<String> {
+    let at = plan.serve_mqtt?;
+    let host = match container.is_apart() {
+        true => NAME.to_owned(),
+        false => at.ip().to_string(),
+    };
+    let (port, run) = (at.port().to_string(), container.clients());
+    let at_broker = plan
+        .brokers
+        .iter()
+        .find_map(publish)
+        .filter(|_| !plan.weida_only);
+    let publish = at_broker.unwrap_or_else(|| mosquitto_pub(&host, &port, "", "#"));
+    Some(format!(
+        "then read at the gateway, which serves MQTT without a login at port {port}, and publish in another terminal:\n\n  \
+         {run} mosquitto_sub -h {host} -p {port} -t '#' -v\n  {run} {publish}\n\n"
+    ))
 }
 
 /// Only MQTT has a client that everybody has.
@@ -76,7 +112,11 @@ mod tests {
                 brokers: vec![Broker::parse(broker).unwrap()],
                 password_file: None,
                 serve_mqtt: None,
+                weida_only: false,
+                weida: ([127, 0, 0, 1], 1).into(),
+                admin: ([127, 0, 0, 1], 2).into(),
                 data_dir: "data".into(),
+                container: None,
             };
             commands(&plan, "weida://KEY@h:1")
         };

@@ -1,0 +1,96 @@
+//! The routes that `init` writes between brokers: from each one straight to each other one.
+//!
+//! So no message has to pass the gateway twice, and the mark that ends a circle ends nothing else. `[gateway.md 8.2]`
+
+use std::fmt;
+
+use super::broker::{Broker, Kind};
+use super::file::{CLIENTS, Plan};
+
+/// Where messages are copied from, or to.
+#[derive(Clone, Copy, PartialEq)]
+enum Side<'a> {
+    Broker(&'a Broker),
+    /// The gateway's own MQTT listener.
+    Clients,
+}
+
+const HEADING: &str = "
+# ---- what crosses from each to each -----------------------------------------------------------
+# A name stays what it is: plant/7/temp at MQTT is plant.7.temp elsewhere. Nothing runs in a circle: the gateway marks what it
+# carries, and takes nothing twice. These are copies: while a destination is away and its buffer is full they are dropped and counted,
+# so that it holds up nobody else. The cookbook has routes that lose nothing. Delete those that you do not want.
+";
+
+pub(super) fn write(f: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
+    let brokers = plan.brokers.iter().map(Side::Broker);
+    let sides = brokers.chain(plan.serve_mqtt.map(|_| Side::Clients));
+    let mut heading = HEADING;
+    for source in sides.clone() {
+        for destination in sides.clone().filter(|it| *it != source) {
+            let name = format!("{}-to-{}", source.name(), destination.name());
+            let (Some(from), Some(to)) = (source.read_by(&name), destination.written()) else {
+                continue;
+            };
+            f.write_str(std::mem::take(&mut heading))?;
+            write!(
+                f,
+                r#"
+[[route]]
+name = "{name}"
+from = {{ {from} }}
+to = {{ {to} }}
+delivery = "at-most-once"
+ordering = "per-key"
+overflow = "drop-newest"
+"#
+            )?;
+        }
+    }
+    Ok(())
+}
+
+impl Side<'_> {
+    fn name(&self) -> &str {
+        match self {
+            Self::Broker(broker) => &broker.name,
+            Self::Clients => CLIENTS,
+        }
+    }
+
+    /// The keys of a route's `from`.
+    fn read_by(self, route: &str) -> Option<String> {
+        let Self::Broker(broker) = self else {
+            return Some(format!(r##"listen = "{CLIENTS}", filter = "#", qos = 1"##));
+        };
+        let Broker { name, reads, .. } = broker;
+        Some(match broker.kind {
+            Kind::Mqtt => format!(r#"broker = "{name}", filter = "{reads}", qos = 1"#),
+            Kind::Amqp => format!(
+                r##"broker = "{name}", queue = "weida-{route}", declare = {{ exclusive = true }}, bind = {{ exchange = "{reads}", key = "#" }}"##
+            ),
+            Kind::Nats => format!(r#"broker = "{name}", subject = "{reads}""#),
+            Kind::Zmq => format!(r#"socket = "{name}", prefix = ["{reads}"]"#),
+            // A node gives a message to one reader: two routes would have half of them each.
+            Kind::Amqp10 => return None,
+        })
+    }
+
+    /// The keys of a route's `to`.
+    fn written(self) -> Option<String> {
+        let Self::Broker(broker) = self else {
+            return Some(format!(
+                r#"listen = "{CLIENTS}", topic = "{{topic}}", qos = 1"#
+            ));
+        };
+        let Broker { name, reads, .. } = broker;
+        Some(match broker.kind {
+            Kind::Mqtt => format!(r#"broker = "{name}", topic = "{{topic}}", qos = 1"#),
+            Kind::Amqp => format!(
+                r#"broker = "{name}", exchange = "{reads}", routing_key = "{{topic}}", mandatory = false"#
+            ),
+            Kind::Nats => format!(r#"broker = "{name}", subject = "{{topic}}""#),
+            Kind::Amqp10 | Kind::Zmq => return None,
+        })
+    }
+}
