@@ -10,6 +10,7 @@ name: weida
 services:
   gateway:
     image: weida-gateway:local
+    pull_policy: never                             # no registry has it: it is built here when it is missing, and with `up --build`
     build:
       context: ..
       dockerfile: docker/Dockerfile
@@ -72,6 +73,7 @@ services:
   demo-gateway:
     profiles: [demo]
     image: weida-gateway:local
+    pull_policy: never                             # `gateway` builds it
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

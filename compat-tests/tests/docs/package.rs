@@ -132,3 +132,15 @@ fn the_image_is_built_with_the_pinned_rust() {
         assert!(docker.contains(&wanted), "{wanted}");
     }
 }
+
+/// No registry has the image: whoever names it means the one that was built here.
+#[test]
+fn the_image_has_one_name_and_is_never_pulled() {
+    let build = "docker build -f docker/Dockerfile -t weida-gateway:local .";
+    crate::says("docs/quick-start.md", &[build]);
+    crate::says("docker/Dockerfile", &[build]);
+    let compose = crate::doc("docker/compose.yaml");
+    let services = compose.split("image: weida-gateway").skip(1);
+    let never = services.map(|it| it.starts_with(":local pull_policy: never"));
+    assert_eq!(never.collect::<Vec<_>>(), [true; 2]);
+}
