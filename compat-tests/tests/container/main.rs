@@ -6,6 +6,7 @@
 
 mod engine;
 mod images;
+mod own;
 mod stack;
 mod users;
 mod whole;

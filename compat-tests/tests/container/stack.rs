@@ -118,11 +118,11 @@ impl Drop for Stack {
 }
 
 /// A client on this machine, which ends with the test.
-struct Client(Child);
+pub(crate) struct Client(pub(crate) Child);
 
 impl Client {
     /// With what it says in a file.
-    fn start(program: impl AsRef<OsStr>, arguments: &[&str], says: &Path) -> Self {
+    pub(crate) fn start(program: impl AsRef<OsStr>, arguments: &[&str], says: &Path) -> Self {
         let says = std::fs::File::create(says).unwrap();
         let mut command = Command::new(program);
         let started = command.args(arguments).stdout(says).spawn();
@@ -138,7 +138,7 @@ impl Drop for Client {
     }
 }
 
-fn python() -> PathBuf {
+pub(crate) fn python() -> PathBuf {
     PathBuf::from(std::env::var_os("WEIDA_VENV").unwrap()).join("bin/python")
 }
 
