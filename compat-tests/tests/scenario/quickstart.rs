@@ -1,6 +1,6 @@
 //! What a newcomer does: quickstart, and a message each way with the stock clients.
 
-use weida_testkit::{Process, bin};
+use weida_testkit::{NatsServer, NatsVersion, Process, bin};
 
 use crate::world::{Gateway, PATIENCE, finish};
 
@@ -168,5 +168,17 @@ async fn item_16_the_demo_publishes_and_receives_by_itself() {
         .unwrap();
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
     assert_eq!(ready["demo"].as_array().unwrap().len(), 5, "{line}");
+    gateway.law_holds().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_server_the_demo_crosses_to_nats_too() {
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let at = format!("127.0.0.1:{}", server.port);
+    let gateway = Gateway::quickstart(&["--demo", "--nats", &at]).await;
+    let line = gateway.process.line("\"schema\"", PATIENCE).await.unwrap();
+    let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
+    let crossed = ["to", "arrived", "payload"].map(|it| &ready["demo"][5][it]);
+    assert_eq!(crossed, ["NATS", "demo.from-mqtt", "21.5"], "{line}");
     gateway.law_holds().await;
 }

@@ -1,8 +1,9 @@
 //! `quickstart --demo`: one message each way through the running gateway, so that no other program is needed to see it; then some more,
-//! so that the dashboard has something to show. NATS is missing: it needs a server.
+//! so that the dashboard has something to show. NATS is among them when somebody names a server.
 
 mod amqp;
 mod mqtt;
+mod nats;
 
 use std::convert::Infallible;
 use std::fmt;
@@ -41,6 +42,8 @@ pub(super) struct Doors {
     /// Of a quickstart whose file was written for a demo.
     pub(super) amqp: Option<SocketAddr>,
     pub(super) zmq: Option<SocketAddr>,
+    /// A server that the gateway dials.
+    pub(super) nats: Option<SocketAddr>,
 }
 
 /// One message that was seen on the other side.
@@ -65,6 +68,9 @@ pub(super) enum DemoError {
     /// The ZeroMQ part failed.
     #[error("the ZeroMQ subscriber of the demo failed")]
     Zmq(#[from] weida_zmq::Error),
+    /// The NATS part failed.
+    #[error("the NATS subscriber of the demo failed")]
+    Nats(#[source] std::io::Error),
     /// The weida part failed.
     #[error("the weida peer of the demo failed")]
     Weida(#[from] weida::Error),
@@ -95,6 +101,9 @@ async fn each_way(doors: &Doors) -> Result<Vec<Crossed>, DemoError> {
         }
         if let Some((_context, subscriber)) = &zmq {
             crossed.push(to_zmq(&mut client, subscriber).await?);
+        }
+        if let Some(server) = doors.nats {
+            crossed.push(published(&mut client, heard_over_nats(server)).await?);
         }
         sleep(MOMENT).await;
         Ok::<_, DemoError>(crossed)
@@ -295,6 +304,14 @@ async fn heard_over_zmq(subscriber: &SubSocket) -> Result<Crossed, DemoError> {
             return Ok(Crossed::from_mqtt("ZeroMQ", arrived, payload));
         }
     }
+}
+
+async fn heard_over_nats(server: SocketAddr) -> Result<Crossed, DemoError> {
+    let subject = FROM_MQTT.replace('/', ".");
+    let payload = nats::next_message(server, &subject)
+        .await
+        .map_err(DemoError::Nats)?;
+    Ok(Crossed::from_mqtt("NATS", subject, payload))
 }
 
 impl Crossed {

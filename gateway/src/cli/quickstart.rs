@@ -35,9 +35,12 @@ pub(super) struct Arguments {
     #[arg(long)]
     json: bool,
     /// Send a message each way first, without any other program, and go on sending some for the dashboard: MQTT, AMQP 1.0, ZeroMQ and
-    /// weida. NATS needs a server.
+    /// weida; with --nats NATS too.
     #[arg(long)]
     demo: bool,
+    /// A NATS server without a login, for example localhost:4222: the messages of the demo go there too, as `demo.>`.
+    #[arg(long, value_name = "ADDR", value_parser = address, requires = "demo")]
+    nats: Option<SocketAddr>,
 }
 
 /// What a quickstart shows beside what can be tried: warnings, and why a client was not let in or cut.
@@ -74,6 +77,7 @@ impl Arguments {
             weida: self.weida.unwrap_or_else(|| usual(7443, "weida", udp)),
             admin: self.admin.unwrap_or_else(|| usual(7480, "the page", tcp)),
             demo: self.demo,
+            nats: self.nats,
         }
     }
 }
@@ -171,6 +175,12 @@ fn still_there(config: &Config, arguments: &Arguments, path: &Path) -> Result<()
             return Err(FAILED);
         }
     }
+    if arguments.nats.is_some() && config.brokers.iter().all(|it| it.nats().is_none()) {
+        return Err(terminal::fail_with(format!(
+            "{} is there already and names no NATS server; name another --data-dir, or leave --nats out",
+            path.display()
+        )));
+    }
     if let Some(at) = ports::taken(config).first() {
         terminal::fail_with(format!(
             "{} says {at}, and another program has that port, perhaps a quickstart that still runs: end it, change `bind` in the file, or delete the folder to begin anew at free ports",
@@ -197,7 +207,7 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments) -> u8 {
     let front = async {
         // An error here means that the gateway did not start; it says so itself.
         let Ok(started) = told.await else { return OK };
-        let places = Places::of(&started, path);
+        let places = Places::of(&started, path, arguments.nats);
         let code = announce(&places, arguments).await;
         if code != OK {
             stop.cancel();
@@ -233,9 +243,9 @@ async fn announce(places: &Places, arguments: &Arguments) -> u8 {
     for message in crossed.iter().flatten() {
         terminal::out(message);
     }
-    if crossed.is_some() {
+    if crossed.is_some() && arguments.nats.is_none() {
         terminal::out(
-            "NATS needs a server: `weida-gateway init --broker nats://HOST` joins yours\n",
+            "NATS needs a server: `--nats HOST:4222` with another `--data-dir` takes yours into the demo\n",
         );
     }
     terminal::out(places.to_text())
@@ -250,7 +260,7 @@ struct Places {
 }
 
 impl Places {
-    fn of(started: &Started, path: &Path) -> Self {
+    fn of(started: &Started, path: &Path, nats: Option<SocketAddr>) -> Self {
         let found = |protocol: &str| {
             let found = started.listeners.iter().find(|it| it.protocol == protocol);
             found.and_then(|it| it.address.ip()).map(reachable)
@@ -263,6 +273,7 @@ impl Places {
                 weida: format!("weida://{}@{}", started.fingerprint, bound("weida")),
                 amqp: found("amqp10"),
                 zmq: found("zmq"),
+                nats,
             },
             admin: reachable(started.admin),
             config: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
@@ -275,6 +286,7 @@ impl Places {
             weida,
             amqp,
             zmq,
+            ..
         } = &self.doors;
         serde_json::json!({
             "schema": 1,
@@ -297,6 +309,7 @@ impl Places {
             weida,
             amqp,
             zmq,
+            ..
         } = &self.doors;
         let client = format!("-h {} -p {}", mqtt.ip(), mqtt.port());
         let mut others = String::new();
@@ -353,6 +366,7 @@ mod tests {
                 weida: "weida://sha256:ab@127.0.0.1:2".into(),
                 amqp: Some(loopback(4)),
                 zmq: None,
+                nats: None,
             },
             admin: loopback(3),
             config: "/x/gateway.toml".into(),

@@ -12,6 +12,8 @@ pub(super) struct Addresses {
     pub(super) admin: SocketAddr,
     /// With listeners and routes for the other protocols that the demo speaks.
     pub(super) demo: bool,
+    /// With a route to this server.
+    pub(super) nats: Option<SocketAddr>,
 }
 
 /// Writes the file unless one is there; says whether it did.
@@ -81,13 +83,33 @@ listen = "zmq"
 subscribe = [""]
 "##;
 
+fn to_nats(server: SocketAddr) -> String {
+    format!(
+        r#"
+[[broker]]                         # it stays as it is: the gateway is one more client of it
+name = "nats"
+protocol = "nats"
+url = "nats://{server}"
+
+[[route]]                          # topic demo/from-mqtt is the subject demo.from-mqtt there
+name = "mqtt-to-nats"
+from = {{ listen = "mqtt", filter = "demo/#" }}
+to = {{ broker = "nats", subject = "{{topic}}" }}
+delivery = "at-most-once"
+overflow = "drop-newest"           # a server that is away holds up nobody
+"#
+    )
+}
+
 fn text(addresses: &Addresses) -> String {
     let Addresses {
         mqtt,
         weida,
         admin,
         demo,
+        nats,
     } = addresses;
+    let nats = nats.map(to_nats).unwrap_or_default();
     let [listeners, routes, grants] = match demo {
         true => [DEMO_LISTENERS, DEMO_ROUTES, DEMO_GRANTS],
         false => [""; 3],
@@ -134,7 +156,7 @@ from = {{ weida = "/to-mqtt", pattern = "pull" }}
 to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
 delivery = "at-most-once"
 ack_on = "sent"
-{routes}
+{routes}{nats}
 # ---- who may do what: nobody may do anything that is not granted ------------------------------
 # These grants let ANONYMOUS clients do everything there is here. That is meant for trying it out on
 # loopback; replace them before you bind another address.
@@ -178,6 +200,7 @@ mod tests {
             weida: at(7443),
             admin: "127.0.0.1:0".parse().unwrap(),
             demo: false,
+            nats: None,
         }
     }
 
