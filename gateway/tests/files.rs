@@ -350,10 +350,12 @@ fn the_example_of_moving_from_mosquitto_is_good() {
     assert!(report.findings().is_empty(), "{}", report.to_text(false));
 }
 
+/// A key of CURVE, secret or public.
+const CURVE: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
+
 /// Every configuration of the cookbook is whole: with the files that it names beside it, there is nothing to add or to mend.
 #[test]
 fn the_recipes_of_the_cookbook_are_good() {
-    const CURVE: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
     let folder = tempfile::tempdir().unwrap();
@@ -407,6 +409,36 @@ bind = "127.0.0.1:7443"
 who = ["peer:*"]
 listen = "weida"
 publish = ["/events"]
+"#
+    );
+    let report = report(folder.path(), &text);
+    assert!(report.findings().is_empty(), "{}", report.to_text(false));
+}
+
+/// And the one of the chapter on ZeroMQ.
+#[test]
+fn the_example_of_the_chapter_on_zeromq_is_good() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/zmq.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (_, rest) = page.split_once("```toml\n").unwrap();
+    let (text, _) = rest.split_once("```").unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["curve.key", "curve.allowed"] {
+        write_secret(&folder.path().join(name), &format!("{CURVE}\n"));
+    }
+    let text = text.replace("sha256:HEX", &format!("sha256:{}", "ab".repeat(32)));
+    let text = format!(
+        r#"{text}
+[gateway]
+data_dir = "data"
+[[listen]]
+name = "weida"
+protocol = "weida"
+bind = "127.0.0.1:7443"
+[[grant]]
+who = ["peer:*"]
+listen = "weida"
+subscribe = ["/ticks"]
 "#
     );
     let report = report(folder.path(), &text);

@@ -41,4 +41,5 @@ mod streamed;
 mod told;
 mod traces;
 mod upgrade;
+mod uses;
 mod world;
