@@ -105,6 +105,22 @@ async function main() {
   await isOpenToAll(page, "one route");
   seen("a route is paused and goes on");
 
+  await page.keyboard.press("4");
+  await page.getByRole("heading", { name: "Sessions", exact: true }).waitFor();
+  await page.locator("tr", { hasText: "press-7" }).waitFor();
+  await page.keyboard.press("5");
+  await page.locator("tr", { hasText: "secret/#" }).filter({ hasText: "press-7" }).waitFor();
+  seen("a session, and what it was refused");
+
+  await page.keyboard.press("6");
+  const letter = page.locator("tr", { hasText: /locked.7/ });
+  await letter.getByRole("button", { name: "Read" }).click();
+  await page.locator("pre", { hasText: "jammed" }).waitFor();
+  await page.keyboard.press("Escape");
+  await letter.getByRole("button", { name: "Send again" }).click();
+  await page.getByText("It is on its way again.").waitFor();
+  seen("a dead letter is read and sent again");
+
   const small = await open("dark", 360, 780, 2);
   await fits(small, "the overview on a telephone");
   await isOpenToAll(small, "on a telephone, dark");

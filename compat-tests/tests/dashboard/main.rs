@@ -74,6 +74,13 @@ delivery = "at-least-once"
 ack_on = "receipt"
 
 [[route]]
+name = "reports"
+from = {{ listen = "devices", filter = "locked/#", qos = 1 }}
+to = {{ broker = "mosquitto", topic = "{{topic}}", qos = 1 }}
+delivery = "at-least-once"
+dead_letter = {{ to = "store", max_attempts = 1 }}
+
+[[route]]
 name = "ticks"
 from = {{ socket = "market-feed", prefix = [""] }}
 to = {{ weida = "/ticks", pattern = "publish" }}
@@ -89,7 +96,7 @@ subscribe = ["/readings", "/archive", "/ticks"]
 who = ["anonymous"]
 listen = "devices"
 publish = ["#"]
-subscribe = ["#"]
+subscribe = ["cmd/#"]
 "##
     )
 }
@@ -100,7 +107,11 @@ fn port() -> u16 {
 
 async fn mosquitto(folder: &Path, port: u16) -> Process {
     let file = folder.join("mosquitto.conf");
-    let text = format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
+    let rules = folder.join("acl");
+    std::fs::write(&rules, "topic deny locked/#\ntopic readwrite #\n").unwrap();
+    let rules = rules.display();
+    let text =
+        format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\nacl_file {rules}\n");
     std::fs::write(&file, text).unwrap();
     Process::builder("/usr/sbin/mosquitto")
         .arg("-c")
@@ -182,7 +193,17 @@ async fn scenario_36_the_dashboard_in_a_browser() {
         .unwrap();
     let (_, devices) = address(&status, "devices").rsplit_once(':').unwrap();
     let _device = Process::builder("mosquitto_sub")
-        .args(["-p", devices, "-t", "cmd/#"])
+        .args([
+            "-p", devices, "-i", "press-7", "-t", "cmd/#", "-t", "secret/#",
+        ])
+        .spawn()
+        .await
+        .unwrap();
+    // The broker does not take it: a dead letter.
+    let _report = Process::builder("mosquitto_pub")
+        .args([
+            "-p", devices, "-V", "5", "-t", "locked/7", "-m", "jammed", "-q", "1",
+        ])
         .spawn()
         .await
         .unwrap();
