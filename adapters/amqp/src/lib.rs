@@ -9,6 +9,24 @@
 //! | What does it say about itself? | [`metrics`] | |
 //!
 //! It sees weida only as a [`weida_bridge::Fabric`].
+//!
+//! # A queue into weida
+//!
+//! ```no_run
+//! # use std::sync::Arc;
+//! # use weida_bridge::{Fabric, Route};
+//! # #[cfg(feature = "amqp091")]
+//! # async fn demo(route: Route, fabric: Arc<dyn Fabric>, stop: tokio_util::sync::CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
+//! use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig, QueueSource};
+//!
+//! let config = ConnectorConfig {
+//!     brokers: vec![Broker::new("rabbit", "amqp://127.0.0.1".parse()?)],
+//!     sources: vec![QueueSource::new(route, "rabbit", "orders")],
+//!     ..ConnectorConfig::default()
+//! };
+//! Connector::new(config, fabric)?.run(stop).await?;
+//! # Ok(()) }
+//! ```
 
 #[cfg(feature = "amqp091")]
 pub mod amqp091;

@@ -15,6 +15,31 @@
 //! | Existing brokers, dialled | [`client`] |
 //! | Who may do what? | `auth`, `acl` |
 //! | What is it told, and what does it refuse? | [`config`] |
+//!
+//! # A listener for everybody on this machine
+//!
+//! ```no_run
+//! # async fn demo(stop: tokio_util::sync::CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
+//! use std::sync::Arc;
+//! use weida_bridge::MemoryFabric;
+//! use weida_mqtt::config::{AuthMethod, Config, Grant, GrantFilter, ListenerConfig, Who};
+//! use weida_mqtt::MqttAdapter;
+//!
+//! let mut listener = ListenerConfig::new("mqtt", "127.0.0.1:1883".parse()?);
+//! listener.auth = vec![AuthMethod::Anonymous];
+//! let everything = vec![GrantFilter::parse("#")?];
+//! let grant = Grant {
+//!     who: vec![Who::new("anonymous")],
+//!     publish: everything.clone(),
+//!     subscribe: everything,
+//!     ..Grant::default()
+//! };
+//! let config = Config { listeners: vec![listener], grants: vec![grant], ..Config::default() };
+//! let bound = MqttAdapter::new(config, Arc::new(MemoryFabric::new()))?.bind().await?;
+//! println!("{:?}", bound.local_addrs());
+//! bound.run(stop).await?;
+//! # Ok(()) }
+//! ```
 
 mod acl;
 mod adapter;
