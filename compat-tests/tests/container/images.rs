@@ -100,6 +100,20 @@ pub(crate) fn rabbitmq(engine: &Engine) {
     );
 }
 
+/// No broker: dpkg with what it calls, and no package installed.
+pub(crate) fn dpkg(engine: &Engine) {
+    let root = Root::new(engine, "dpkg");
+    let called = ["diff", "dpkg", "dpkg-deb", "dpkg-split", "rm", "tar"];
+    let mut programs: Vec<PathBuf> = called.map(|it| Path::new("/usr/bin").join(it)).into();
+    programs.extend(["/bin/sh", "/sbin/ldconfig", "/sbin/start-stop-daemon"].map(PathBuf::from));
+    root.copy("-L", &programs);
+    root.copy_libraries(&programs);
+    for folder in ["var/lib/dpkg", "var/log"] {
+        std::fs::create_dir_all(root.0.join(folder)).unwrap();
+    }
+    root.build(engine, "dpkg", "ENV PATH=/usr/bin:/bin:/sbin");
+}
+
 /// Programs and libraries below a folder.
 fn binaries(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();

@@ -7,6 +7,7 @@
 mod engine;
 mod images;
 mod own;
+mod package;
 mod stack;
 mod users;
 mod whole;

@@ -83,7 +83,8 @@ fn toolchain() -> PathBuf {
     std::fs::canonicalize(sysroot.trim()).unwrap()
 }
 
-fn built() -> PathBuf {
+/// The static binary of the image.
+pub(crate) fn built() -> PathBuf {
     let context = std::env::var_os("WEIDA_IMAGE_CONTEXT")
         .expect("WEIDA_IMAGE_CONTEXT is set: run the tests through compat-tests/run");
     PathBuf::from(context).join("image/weida-gateway")
