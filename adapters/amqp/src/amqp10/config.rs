@@ -76,7 +76,7 @@ pub const fn most_held(max_message_bytes: usize) -> usize {
 }
 
 /// Room for the sections of a message beside its payload.
-const SECTIONS_BYTES: usize = 64 << 10;
+pub(crate) const SECTIONS_BYTES: usize = 64 << 10;
 
 /// One bound address with its rules. Start from [`ListenerConfig::new`] and change fields.
 #[derive(Debug, Clone)]

@@ -270,3 +270,25 @@ async fn amqp_16_a_stop_finishes_what_was_begun() {
         Some(Reach::Away("the gateway stops"))
     );
 }
+
+/// Too large even for a dead letter: it is the broker's own, and the next one follows on the same link. [amqp 14: N21]
+#[tokio::test]
+async fn amqp_n21_a_message_beyond_measure_is_rejected_and_holds_up_nobody() {
+    let fabric = MemoryFabric::new();
+    fabric.keep_letters();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let broker = Broker::start().await;
+    let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
+    let mut peer = broker.accept().await;
+    let (link, _) = peer.attached().await;
+    let id = peer.send_bytes(link, vec![0; 129 << 20].into()).await;
+    let DeliveryState::Rejected(Some(error)) = peer.outcome(id).await else {
+        panic!("not rejected");
+    };
+    assert_eq!(error.description.as_deref(), Some("too_large"));
+    let id = peer.send(link, &message("a", "good")).await;
+    assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
+    assert_eq!((probe.seen(), world.fabric.buried().len()), (1, 0));
+    drop(peer);
+    world.stop().await;
+}

@@ -11,14 +11,14 @@ use zeroize::Zeroizing;
 
 use super::config::{Broker, Mechanism};
 use crate::amqp10::codec::{Attach, Condition, ErrorBody};
-use crate::amqp10::config::OUT_BYTES;
+use crate::amqp10::config::{OUT_BYTES, SECTIONS_BYTES};
 use crate::amqp10::io::Input;
 use crate::amqp10::state::{Calling, Connection, Event, LinkId, Terms, Violation};
 use crate::amqp091::{BrokerAddr, OpenError, Stream, dial};
 
 /// Longest wait for a broker that does not read our last words.
 const FAREWELL: Duration = Duration::from_secs(2);
-/// Largest message that is read at all: one that is too large for its route has to be seen, or it stays in front of all others.
+/// Largest message that is held although its route does not take it: it may become a dead letter. Larger ones are passed over.
 const MAX_MESSAGE_BYTES: usize = 128 << 20;
 
 /// Why something at a broker ended.
@@ -112,7 +112,8 @@ impl Wire {
                 idle_timeout: broker.idle_timeout,
                 // The route's own, and one for each requester that is answered.
                 channel_max: 63,
-                max_partial_bytes: MAX_MESSAGE_BYTES,
+                // The one link that brings messages has a bound that does not end it.
+                max_partial_bytes: usize::MAX,
                 max_unsettled: usize::from(u16::MAX),
                 ..Terms::default()
             };
@@ -169,7 +170,16 @@ impl Wire {
             }
         };
         let answered = timeout(within, answered);
-        answered.await.unwrap_or(Err(Fault::Silent))
+        let attached = answered.await.unwrap_or(Err(Fault::Silent))?;
+        self.machine.pass_over_above(link, MAX_MESSAGE_BYTES);
+        Ok(attached)
+    }
+
+    /// Payloads of this size are held on a link in any case.
+    pub(crate) fn hold_up_to(&mut self, link: LinkId, payload_bytes: usize) {
+        let bytes = payload_bytes.saturating_add(SECTIONS_BYTES);
+        self.machine
+            .pass_over_above(link, bytes.max(MAX_MESSAGE_BYTES));
     }
 
     /// Why the link is gone that ended last.

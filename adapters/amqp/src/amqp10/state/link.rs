@@ -20,6 +20,8 @@ pub struct Delivery {
     pub format: u32,
     /// Its sections.
     pub message: Bytes,
+    /// Its size, where it was [too large to be held](super::Connection::pass_over_above) and `message` is empty.
+    pub passed_over_bytes: Option<usize>,
 }
 
 /// A part of a message that is never held whole.
@@ -113,6 +115,8 @@ pub(super) struct Incoming {
     partial: Option<Partial>,
     /// Somebody wants to know of a message that grows beyond this.
     pub(super) watched_above: usize,
+    /// Of a larger message only the size is kept.
+    pub(super) max_held_bytes: usize,
     /// Of those that are held: their sender aborted or settled them after they were handed on.
     forgotten: Vec<u32>,
 }
@@ -126,6 +130,8 @@ struct Partial {
     bytes: BytesMut,
     /// Bytes that were handed on, where it is not held whole.
     passed: Option<usize>,
+    /// Bytes that came, where they are too many to be held.
+    passed_over: Option<usize>,
     /// What became of it, where that is known before its last frame.
     outcome: Option<DeliveryState>,
 }
@@ -160,6 +166,7 @@ impl Incoming {
             unsettled_only: accepted.unsettled_only,
             partial: None,
             watched_above: usize::MAX,
+            max_held_bytes: usize::MAX,
             forgotten: Vec::new(),
         }
     }
@@ -175,7 +182,7 @@ impl Incoming {
     }
 
     /// Takes one frame of a message.
-    pub(super) fn take(&mut self, transfer: &Transfer, part: Bytes) -> Result<Taken, Broken> {
+    pub(super) fn take(&mut self, transfer: &Transfer, mut part: Bytes) -> Result<Taken, Broken> {
         let mut partial = match self.partial.take() {
             Some(partial) => partial,
             None => self.begin(transfer)?,
@@ -192,7 +199,8 @@ impl Incoming {
             let why = "this link wants to hear of every outcome: send unsettled";
             return Err(Broken(Condition::NotAllowed, why));
         }
-        let before = partial.passed.unwrap_or(partial.bytes.len());
+        let gone = partial.passed.or(partial.passed_over);
+        let before = gone.unwrap_or(partial.bytes.len());
         let size = before.saturating_add(part.len());
         if size > self.max_message_bytes {
             let why = "the message is larger than this link takes";
@@ -202,6 +210,10 @@ impl Incoming {
             *passed = size;
             let then = if transfer.more { Then::More } else { Then::End };
             return Ok(self.pass(partial, Part { bytes: part, then }));
+        }
+        if size > self.max_held_bytes {
+            partial.passed_over = Some(size);
+            (partial.bytes, part) = (BytesMut::new(), Bytes::new());
         }
         if transfer.more {
             let grew = partial.format == 0 && (before..size).contains(&self.watched_above);
@@ -224,6 +236,7 @@ impl Incoming {
             settled: partial.settled,
             format: partial.format,
             message,
+            passed_over_bytes: partial.passed_over,
         }))
     }
 
@@ -248,6 +261,7 @@ impl Incoming {
             settled: partial.settled,
             format: partial.format,
             message: std::mem::take(&mut partial.bytes).freeze(),
+            passed_over_bytes: None,
         })
     }
 
@@ -284,6 +298,7 @@ impl Incoming {
             format: transfer.message_format.unwrap_or(0),
             bytes: BytesMut::new(),
             passed: None,
+            passed_over: None,
             outcome: None,
         })
     }

@@ -155,6 +155,7 @@ impl NodeReader {
             return Ok(Served::Stopped);
         };
         let (link, _) = attached?;
+        wire.hold_up_to(link, self.config.route.max_message_bytes);
         self.metrics.set_problem(self.id(), None);
         self.reach(Reach::Here);
         info!(route = %self.id(), address = %self.config.address, "reading");
@@ -199,6 +200,9 @@ impl NodeReader {
     /// What goes through the route; an error is the cause that ends the message.
     pub(super) fn envelope(&self, held: &Held<Brought>) -> Result<Envelope, DropCause> {
         let (route, message) = (&self.config.route, &held.message.message);
+        if held.message.delivery.passed_over_bytes.is_some() {
+            return Err(DropCause::TooLarge);
+        }
         if held.message.is_odd {
             return Err(DropCause::BadPayload);
         }

@@ -243,7 +243,8 @@ impl<'a> Reading<'a> {
         let envelope = match reader.envelope(&held) {
             Ok(envelope) => envelope,
             Err(cause) => {
-                let bytes = held.message.delivery.message.len();
+                let delivery = &held.message.delivery;
+                let bytes = delivery.passed_over_bytes.unwrap_or(delivery.message.len());
                 reader.ledger.lost(bytes, cause);
                 return self.bury(held, cause);
             }
@@ -336,7 +337,8 @@ impl<'a> Reading<'a> {
         };
         warn!(route = %reader.id(), %cause, attempts, "a message cannot be delivered");
         match reader.config.dead_letter {
-            DeadLetter::Route => {
+            // Nothing can be kept of one that was never held.
+            DeadLetter::Route if held.message.delivery.passed_over_bytes.is_none() => {
                 let called = reader.fabric.bury(reader.remains(&held.message), cause);
                 self.flights.push(Flight {
                     tag: held.tag,
@@ -347,7 +349,7 @@ impl<'a> Reading<'a> {
                 self.window.flies(held);
                 false
             }
-            DeadLetter::Broker => {
+            DeadLetter::Route | DeadLetter::Broker => {
                 self.reject(&held, cause);
                 false
             }

@@ -13,6 +13,13 @@ impl Connection {
         }
     }
 
+    /// Messages on this link that have more than so many bytes are delivered without them, to be settled like any other.
+    pub fn pass_over_above(&mut self, link: LinkId, bytes: usize) {
+        if let Some(Link::In(incoming)) = self.link_mut(link) {
+            incoming.max_held_bytes = bytes;
+        }
+    }
+
     /// What there is of the message that has grown; the rest comes as [`Event::Part`](super::Event::Part). It is settled like any
     /// other, however it ends, and its sender hears that after its last frame.
     pub fn take_beginning(&mut self, link: LinkId) -> Option<Delivery> {
