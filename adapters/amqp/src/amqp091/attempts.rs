@@ -2,10 +2,15 @@
 //!
 //! A quorum queue counts deliveries; a classic one says only that there was one before. So failures are remembered here, with
 //! the times a message went back through no fault of its own, which the broker counts all the same.
+//!
+//! Twins, which have the same id or none, the same name and the same words, can't be told apart. So there are as many counts as
+//! twins went back, and whichever comes again goes on with the oldest.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
+
+use tokio::time::Instant;
 
 use super::value::{Received, Value};
 
@@ -20,12 +25,14 @@ pub(crate) struct Attempts {
     hasher: RandomState,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+/// What is known of a message and its twins.
+#[derive(Debug, Default)]
 struct Tried {
-    failed: u32,
+    /// For each that went back: how often it has failed, and when it was last here.
+    counts: VecDeque<(u32, Instant)>,
     excused: u32,
-    /// It is not tried again, only given to the rule for dead letters.
-    given_up: bool,
+    /// The counts of those that are not tried again, only given to the rule for dead letters.
+    given_up: Vec<u32>,
     touched: u64,
 }
 
@@ -38,8 +45,8 @@ pub(crate) trait Attempted {
     /// broker that counts those as well.
     fn failures(&self, excused: u32) -> Option<u32>;
 
-    /// What tells it from others: its id, and what is in it.
-    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &[u8]);
+    /// What tells it from others: its id, its name, and what is in it.
+    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &str, &[u8]);
 }
 
 impl Attempted for Received {
@@ -51,14 +58,17 @@ impl Attempted for Received {
         delivery_count(self).map(|it| it.saturating_sub(excused))
     }
 
-    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &[u8]) {
+    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &str, &[u8]) {
         let id = self.properties.message_id.as_deref();
-        (id.map(|it| Cow::Borrowed(it.as_bytes())), &self.payload[..])
+        let id = id.map(|it| Cow::Borrowed(it.as_bytes()));
+        (id, &self.routing_key, &self.payload[..])
     }
 }
 
 /// The broker's own count, in the headers of quorum queues.
 const DELIVERY_COUNT: &str = "x-delivery-count";
+/// Counts of one message and its twins; more twins than that share them.
+const MAX_TWINS: usize = 128;
 
 impl Attempts {
     /// Messages that are remembered. [amqp 10]
@@ -70,51 +80,67 @@ impl Attempts {
             return 0;
         }
         let known = self.known(message);
-        let tried = known.unwrap_or_default();
-        let counted = message.failures(tried.excused);
-        // Delivered before, by nobody knows whom, with nobody knows which end.
-        let once = u32::from(known.is_none() && counted.is_none());
-        tried.failed.max(counted.unwrap_or(0)).max(once)
+        let own = known.and_then(|it| {
+            let oldest = it.counts.front().map(|(failed, _)| *failed);
+            oldest.or_else(|| it.given_up.last().copied())
+        });
+        highest(message, own, known.map_or(0, |it| it.excused))
     }
 
-    /// It failed once more; says how often in all.
-    pub(crate) fn failed(&mut self, message: &impl Attempted) -> u32 {
-        let failed = self.before(message).saturating_add(1);
-        self.touch(message).failed = failed;
+    /// The delivery that `came` then failed; says how often its message has in all.
+    pub(crate) fn failed(&mut self, message: &impl Attempted, came: Instant, now: Instant) -> u32 {
+        let tried = self.touch(message);
+        let failed = tried.take_count(message, came).saturating_add(1);
+        tried.counts.push_back((failed, now));
         failed
     }
 
     /// It goes back although nothing was wrong with it.
-    pub(crate) fn excused(&mut self, message: &impl Attempted) {
-        let failed = self.before(message);
+    pub(crate) fn excused(&mut self, message: &impl Attempted, came: Instant, now: Instant) {
         let tried = self.touch(message);
-        tried.failed = failed;
+        if tried.given_up.is_empty() {
+            let failed = tried.take_count(message, came);
+            tried.counts.push_back((failed, now));
+        }
         tried.excused = tried.excused.saturating_add(1);
     }
 
-    /// It has failed for the last time.
+    /// The failure just told was its last.
     pub(crate) fn give_up(&mut self, message: &impl Attempted) {
-        self.touch(message).given_up = true;
+        let tried = self.touch(message);
+        tried.given_up.truncate(MAX_TWINS - 1);
+        let last = tried.counts.pop_back();
+        tried.given_up.extend(last.map(|(failed, _)| failed));
     }
 
     /// Whether it failed for the last time before, and its dead letter could not be written then.
     pub(crate) fn is_given_up(&self, message: &impl Attempted) -> bool {
-        message.is_redelivered() && self.known(message).is_some_and(|it| it.given_up)
+        let all_are = |it: &Tried| it.counts.is_empty() && !it.given_up.is_empty();
+        message.is_redelivered() && self.known(message).is_some_and(all_are)
     }
 
     /// It came to its end.
     pub(crate) fn finished(&mut self, message: &impl Attempted) {
-        if !self.tried.is_empty() {
-            let key = self.key(message);
+        if self.tried.is_empty() {
+            return;
+        }
+        let key = self.key(message);
+        let Some(tried) = self.tried.get_mut(&key) else {
+            return;
+        };
+        if tried.given_up.pop().is_none() && message.is_redelivered() {
+            tried.counts.pop_front();
+        }
+        if tried.counts.is_empty() && tried.given_up.is_empty() {
             self.tried.remove(&key);
         }
     }
 
     /// What is remembered of it. Where nothing failed, nothing is looked at.
-    fn known(&self, message: &impl Attempted) -> Option<Tried> {
+    fn known(&self, message: &impl Attempted) -> Option<&Tried> {
         match self.tried.is_empty() {
             true => None,
-            false => self.tried.get(&self.key(message)).copied(),
+            false => self.tried.get(&self.key(message)),
         }
     }
 
@@ -145,6 +171,29 @@ impl Attempts {
         entry.touched = now;
         entry
     }
+}
+
+impl Tried {
+    /// Takes out the count that a delivery goes on with.
+    fn take_count(&mut self, message: &impl Attempted, came: Instant) -> u32 {
+        let is_full = self.counts.len() >= MAX_TWINS;
+        if !message.is_redelivered() {
+            self.counts.truncate(MAX_TWINS - 1);
+            return 0;
+        }
+        // Two that were here at the same time are two messages.
+        let was_gone = self.counts.front().is_some_and(|(_, left)| *left <= came);
+        let own = (was_gone || is_full)
+            .then(|| self.counts.pop_front())
+            .flatten();
+        highest(message, own.map(|(failed, _)| failed), self.excused)
+    }
+}
+
+/// The failures of a message that was delivered before, by our `own` count and by its broker's.
+fn highest(message: &impl Attempted, own: Option<u32>, excused: u32) -> u32 {
+    // Without either: by nobody knows whom, with nobody knows which end.
+    own.max(message.failures(excused)).unwrap_or(1)
 }
 
 fn delivery_count(message: &Received) -> Option<u32> {
@@ -184,12 +233,12 @@ mod tests {
 
     #[test]
     fn amqp_13_attempts_are_the_highest_of_what_is_known() {
-        let mut attempts = Attempts::default();
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
         assert_eq!(attempts.before(&message("a", false, None)), 0);
         assert_eq!(attempts.before(&message("a", true, None)), 1, "once before");
         assert_eq!(attempts.before(&message("a", true, Some(5))), 5);
-        assert_eq!(attempts.failed(&message("a", false, None)), 1);
-        assert_eq!(attempts.failed(&message("a", true, None)), 2);
+        assert_eq!(attempts.failed(&message("a", false, None), now, now), 1);
+        assert_eq!(attempts.failed(&message("a", true, None), now, now), 2);
         assert_eq!(attempts.before(&message("b", true, None)), 1, "another one");
         attempts.finished(&message("a", true, None));
         assert_eq!(attempts.before(&message("a", true, None)), 1);
@@ -198,10 +247,10 @@ mod tests {
     /// Another message of the same words is not blamed for it.
     #[test]
     fn amqp_13_what_was_given_up_is_not_tried_again() {
-        let mut attempts = Attempts::default();
-        attempts.failed(&message("a", false, None));
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        attempts.failed(&message("a", false, None), now, now);
         attempts.give_up(&message("a", false, None));
-        attempts.excused(&message("a", true, None));
+        attempts.excused(&message("a", true, None), now, now);
         assert!(attempts.is_given_up(&message("a", true, None)));
         assert!(!attempts.is_given_up(&message("a", false, None)));
         attempts.finished(&message("a", true, None));
@@ -211,32 +260,74 @@ mod tests {
     /// An outage of weida costs no message its life, however often the queue gets it back.
     #[test]
     fn amqp_13_waiting_for_weida_is_no_attempt() {
-        let mut attempts = Attempts::default();
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
         for count in 0..20 {
             let message = message("a", count > 0, Some(count));
             assert_eq!(attempts.before(&message), 0);
-            attempts.excused(&message);
+            attempts.excused(&message, now, now);
         }
-        assert_eq!(attempts.failed(&message("a", true, Some(20))), 1);
+        assert_eq!(attempts.failed(&message("a", true, Some(20)), now, now), 1);
         assert_eq!(attempts.before(&message("a", true, Some(21))), 1);
     }
 
     #[test]
     fn amqp_10_ten_thousand_messages_are_remembered() {
-        let mut attempts = Attempts::default();
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
         let nth = |n: usize| Received {
             payload: n.to_string().into(),
             ..message("", true, None)
         };
         for round in 1..=3 {
             for n in 0..Attempts::MOST {
-                assert_eq!(attempts.failed(&nth(n)), round + 1);
+                assert_eq!(attempts.failed(&nth(n), now, now), round + 1);
             }
         }
-        attempts.failed(&nth(Attempts::MOST));
+        attempts.failed(&nth(Attempts::MOST), now, now);
         assert_eq!(attempts.tried.len(), Attempts::MOST);
         assert!(attempts.order.len() <= 2 * Attempts::MOST + 1);
         assert_eq!(attempts.before(&nth(0)), 1, "the oldest is forgotten");
         assert_eq!(attempts.before(&nth(1)), 4);
+    }
+
+    /// Also where all of them are said to have been delivered before, as after a restart. [amqp 14: N22]
+    #[test]
+    fn amqp_n22_twins_have_their_attempts_each() {
+        for known_before in [false, true] {
+            let (mut attempts, mut came) = (Attempts::default(), Instant::now());
+            for round in 1..=5 {
+                let now = came + std::time::Duration::from_secs(1);
+                let twin = message("tick", known_before || round > 1, None);
+                for _ in 0..20 {
+                    let failed = attempts.failed(&twin, came, now);
+                    assert_eq!(failed, round + u32::from(known_before));
+                }
+                came = now;
+            }
+            let twin = message("tick", true, None);
+            attempts.give_up(&twin);
+            assert!(!attempts.is_given_up(&twin), "the others go on");
+            let other = Received {
+                routing_key: "other".into(),
+                ..twin.clone()
+            };
+            assert_eq!(attempts.before(&other), 1, "no twin");
+            for _ in 0..20 {
+                assert_eq!(attempts.before(&twin), 5 + u32::from(known_before));
+                attempts.finished(&twin);
+            }
+            assert!(attempts.tried.is_empty());
+        }
+    }
+
+    #[test]
+    fn amqp_n22_more_twins_than_counts_share_them() {
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        let mut highest = |again| {
+            let twin = message("tick", again, None);
+            (0..=MAX_TWINS)
+                .map(|_| attempts.failed(&twin, now, now))
+                .max()
+        };
+        assert_eq!((highest(false), highest(true)), (Some(1), Some(3)));
     }
 }

@@ -148,7 +148,7 @@ impl<M: Attempted> Window<M> {
             }
             Verdict::Poison(cause) => Some((held, cause)),
             Verdict::Again => {
-                let failed = attempts.failed(&held.message);
+                let failed = attempts.failed(&held.message, held.since, now);
                 if failed >= self.max_attempts {
                     attempts.give_up(&held.message);
                     return Some((held, DropCause::AttemptsExhausted));
@@ -159,7 +159,7 @@ impl<M: Attempted> Window<M> {
                 None
             }
             Verdict::Later => {
-                attempts.excused(&held.message);
+                attempts.excused(&held.message, held.since, now);
                 self.failed.push((now + FULL_WAIT, tag));
                 None
             }
@@ -205,7 +205,7 @@ impl<M: Attempted> Window<M> {
         while self.parked.front().is_some_and(too_long)
             && let Some(held) = self.parked.pop_front()
         {
-            attempts.excused(&held.message);
+            attempts.excused(&held.message, held.since, now);
             self.give_back(held.tag, true);
             expired += 1;
         }
@@ -215,7 +215,7 @@ impl<M: Attempted> Window<M> {
             .is_some_and(|(_, it)| too_long(it))
             && let Some((tag, held)) = self.flying.pop_first()
         {
-            attempts.excused(&held.message);
+            attempts.excused(&held.message, held.since, now);
             self.give_back(tag, true);
             expired += 1;
         }

@@ -57,7 +57,7 @@ impl Attempted for Brought {
         Some(self.message.header.delivery_count)
     }
 
-    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &[u8]) {
+    fn marks(&self) -> (Option<Cow<'_, [u8]>>, &str, &[u8]) {
         let id = &self.message.properties.message_id;
         let id = (*id != Value::Null).then(|| Cow::Owned(id.to_bytes()));
         let body = match self.message.body.first() {
@@ -66,7 +66,7 @@ impl Attempted for Brought {
             }
             None => &[],
         };
-        (id, body)
+        (id, subject(&self.message), body)
     }
 }
 
