@@ -3,7 +3,8 @@
 //! Short strings of 0-9-1 are octets; the library takes them for text and ends the whole connection over one that is none. The
 //! broker would then deliver the same message again, and one odd routing key would hold up every route for ever. So frames
 //! with short strings of publishers are looked at on their way in, and octets that are no text are replaced one by one, which
-//! keeps every length. The floor above knows such a message by [`NO_TEXT`].
+//! keeps every length. The floor above knows such a message by [`NO_TEXT`]. The same goes for headers that the library would not
+//! read: of an unknown type, or nested without end.
 //!
 //! ```text
 //!  method, header: held until complete, repaired, released       body, heartbeat: pass as they come
@@ -28,8 +29,8 @@ const CHUNK: usize = 64 << 10;
 const DELIVER: (u16, u16) = (60, 60);
 /// `basic.return`.
 const RETURN: (u16, u16) = (60, 50);
-/// Tables and arrays inside each other; the library refuses more.
-const MAX_DEPTH: usize = 64;
+/// Tables and arrays inside each other in a header; deeper ones stay the bytes that they are. [amqp 10]
+const MAX_DEPTH: usize = 8;
 
 /// A stream whose input is looked through.
 #[derive(Debug)]
@@ -260,7 +261,7 @@ impl<'a> Fields<'a> {
             match kind {
                 b'm' => message_id = self.short_string(),
                 b's' => self.short_string().map(|_| ())?,
-                b'F' => self.table(0)?,
+                b'F' => self.headers()?,
                 b'T' => self.take(8).map(|_| ())?,
                 _ => self.take(1).map(|_| ())?,
             }
@@ -268,20 +269,22 @@ impl<'a> Fields<'a> {
         message_id
     }
 
-    fn table(&mut self, depth: usize) -> Option<()> {
+    fn headers(&mut self) -> Option<()> {
         let size = self.long()?;
-        let mut entries = Fields {
-            rest: self.take(size)?,
-        };
-        while !entries.rest.is_empty() {
-            entries.short_string()?;
-            entries.value(depth)?;
+        let entries = self.take(size)?;
+        if table(entries, 0).is_none() {
+            blot(entries);
         }
         Some(())
     }
 
     fn value(&mut self, depth: usize) -> Option<()> {
-        let size = match self.octet()? {
+        let kind = self.take(1)?.first_mut()?;
+        if matches!(kind, b'F' | b'A') && depth >= MAX_DEPTH {
+            // All three begin with their length.
+            *kind = b'x';
+        }
+        let size = match kind {
             b'V' => 0,
             b't' | b'b' | b'B' => 1,
             b's' | b'u' | b'U' => 2,
@@ -289,8 +292,11 @@ impl<'a> Fields<'a> {
             b'D' => 5,
             b'l' | b'L' | b'd' | b'T' => 8,
             b'S' | b'x' => self.long()?,
-            b'F' if depth < MAX_DEPTH => return self.table(depth + 1),
-            b'A' if depth < MAX_DEPTH => {
+            b'F' => {
+                let size = self.long()?;
+                return table(self.take(size)?, depth + 1);
+            }
+            b'A' => {
                 let size = self.long()?;
                 let mut values = Fields {
                     rest: self.take(size)?,
@@ -303,6 +309,27 @@ impl<'a> Fields<'a> {
             _ => return None,
         };
         self.take(size).map(|_| ())
+    }
+}
+
+fn table(rest: &mut [u8], depth: usize) -> Option<()> {
+    let mut entries = Fields { rest };
+    while !entries.rest.is_empty() {
+        entries.short_string()?;
+        entries.value(depth)?;
+    }
+    Some(())
+}
+
+/// Makes entries that can't be read into as many bytes of entries whose names are no text.
+fn blot(mut entries: &mut [u8]) {
+    while entries.len() >= 2 {
+        // What is left has room for another one.
+        let size = u8::try_from(entries.len() - 2).unwrap_or(u8::MAX / 2);
+        let (entry, rest) = entries.split_at_mut(usize::from(size) + 2);
+        entry.fill(NO_TEXT as u8);
+        (entry[0], entry[usize::from(size) + 1]) = (size, b'V');
+        entries = rest;
     }
 }
 
