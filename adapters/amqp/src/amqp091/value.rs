@@ -82,6 +82,27 @@ impl Properties {
         let mut headers = self.headers.iter();
         headers.find(|(have, _)| **have == *name).map(|(_, it)| it)
     }
+
+    /// The first key of the metadata whose name or value should be a short string and is none.
+    pub(crate) fn unsendable(&self) -> Option<&str> {
+        let values = [
+            ("content-type", &self.content_type),
+            ("content-encoding", &self.content_encoding),
+            ("message-id", &self.message_id),
+            ("amqp.type", &self.kind),
+            ("amqp.app-id", &self.app_id),
+        ];
+        let values = values
+            .into_iter()
+            .filter_map(|(key, text)| Some((key, text.as_deref()?)));
+        let mut all = values.chain(self.headers.iter().map(|(name, _)| (&**name, &**name)));
+        all.find(|(_, text)| !is_short(text)).map(|(key, _)| key)
+    }
+}
+
+/// Whether this can be a short string. A NUL is refused by every broker's clients, and by the library.
+pub(crate) fn is_short(text: &str) -> bool {
+    text.len() <= usize::from(u8::MAX) && !text.contains('\0')
 }
 
 /// A message that a queue delivered.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::{
-    Backoff, BoxFuture, Deliveries, Delivery, DeliveryClass, Direction, DropCause, Fabric,
+    Backoff, BoxFuture, Claim, Deliveries, Delivery, DeliveryClass, Direction, DropCause, Fabric,
     FabricError, Outcome, Pattern, Reach, Refusal, RouteId,
 };
 
@@ -379,7 +379,12 @@ impl Sink {
             Ok(Answer::Refused) => Outcome::Refused(Refusal::LimitExceeded(Some(
                 "the queue takes no more messages".to_owned(),
             ))),
-            Err(Fault::Unsendable) => Outcome::Dropped(DropCause::BadPayload),
+            Err(Fault::Unsendable) => {
+                let sent = self.unconfirmed.get(&id);
+                let key = sent.and_then(|it| it.properties.unsendable()).map(Claim);
+                warn!(route = %self.id(), ?key, "metadata cannot be spelled in AMQP 0-9-1");
+                Outcome::Dropped(DropCause::BadPayload)
+            }
             Err(fault) => return Err(fault),
         };
         if let Some(sent) = self.unconfirmed.get(&id)

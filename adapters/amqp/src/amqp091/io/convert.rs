@@ -6,14 +6,10 @@ use lapin::types::{
 };
 
 use super::connection::Fault;
-use crate::amqp091::value::{Properties, Table, Value};
-
-/// Largest short string.
-const MAX_SHORT: usize = 255;
+use crate::amqp091::value::{Properties, Table, Value, is_short};
 
 pub(super) fn short(text: &str) -> Result<ShortString, Fault> {
-    // A NUL is refused by every broker's clients, and by the library.
-    if text.len() > MAX_SHORT || text.contains('\0') {
+    if !is_short(text) {
         return Err(Fault::Unsendable);
     }
     ShortString::try_new(text).map_err(|_| Fault::Unsendable)
@@ -221,5 +217,23 @@ mod tests {
             ..Properties::default()
         };
         assert!(matches!(to_properties(sent), Err(Fault::Unsendable)));
+    }
+
+    #[test]
+    fn amqp_17_what_cannot_be_sent_is_named() {
+        let (longest, long) = ("x".repeat(255), "x".repeat(256));
+        for (name, id, key) in [
+            (&longest, &longest, None),
+            (&long, &longest, Some(&*long)),
+            (&longest, &long, Some("message-id")),
+        ] {
+            let properties = Properties {
+                headers: vec![(name.as_str().into(), Value::Void)],
+                message_id: Some(id.as_str().into()),
+                ..Properties::default()
+            };
+            assert_eq!(properties.unsendable(), key);
+            assert_eq!(to_properties(properties).is_ok(), key.is_none());
+        }
     }
 }
