@@ -151,6 +151,26 @@ async fn refuses(rabbit: &Rabbit, missing: &str, there: &str) {
     nodes.stop().await;
 }
 
+/// Over 1.0, the address and the TLS of this broker fail in these words.
+pub(crate) async fn is_refused_as(other: &weida_amqp::amqp091::Broker, words: &str) {
+    let mut broker = Broker::new("hub", other.addrs[0].clone());
+    broker.tls = other.tls.clone();
+    let nodes = Nodes::start(broker, MemoryFabric::new(), vec![], vec![]);
+    let says = || {
+        nodes
+            .metrics
+            .status()
+            .reason
+            .is_some_and(|it| it.contains(words))
+    };
+    assert!(
+        eventually(says, PATIENCE).await,
+        "{:?}",
+        nodes.metrics.status()
+    );
+    nodes.stop().await;
+}
+
 /// The addresses of version 4, and what only it has.
 #[tokio::test(flavor = "multi_thread")]
 async fn amqp_b01_amqp_b02_amqp_b04_with_rabbitmq_4() {

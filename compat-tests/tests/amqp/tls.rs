@@ -28,7 +28,7 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
         format!("ssl_options.certfile = {}", server.display()),
         format!("ssl_options.keyfile = {}", server_key.display()),
         "ssl_options.verify = verify_peer".to_owned(),
-        "ssl_options.fail_if_no_peer_cert = false".to_owned(),
+        "ssl_options.fail_if_no_peer_cert = true".to_owned(),
         "ssl_cert_login_from = common_name".to_owned(),
         "auth_mechanisms.1 = PLAIN".to_owned(),
         "auth_mechanisms.2 = EXTERNAL".to_owned(),
@@ -45,13 +45,13 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     let secured = || {
         let mut secured = broker(&format!("amqps://localhost:{tls_port}"));
         secured.tls.ca_file = Some(ca_file.clone());
+        secured.tls.cert_file = Some(client.clone());
+        secured.tls.key_file = Some(client_key.clone());
         secured
     };
     let mut external = secured();
     external.mechanism = Mechanism::External;
     external.user_name = "gate".into();
-    external.tls.cert_file = Some(client);
-    external.tls.key_file = Some(client_key);
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("a14", 8);
     let mut signed = sink("a14");
@@ -70,7 +70,12 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     wrong_password.password = Secret::value("wrong");
     let mut unanchored = secured();
     unanchored.tls = BrokerTls::default();
+    let mut nobody = secured();
+    (nobody.tls.cert_file, nobody.tls.key_file) = (None, None);
+    let demand = "demands a client certificate";
+    crate::nodes::is_refused_as(&nobody, demand).await;
     for (refused, why, words) in [
+        (nobody, Ended::Tls, demand),
         (stranger, Ended::Tls, "not trusted"),
         (wrong_name, Ended::Tls, "another name"),
         (unanchored, Ended::Tls, ""),

@@ -282,6 +282,9 @@ fn not_secured(error: &std::io::Error) -> &'static str {
         Some(
             Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion),
         ) => "the broker speaks neither TLS 1.2 nor 1.3 as we do",
+        Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+            "the broker demands a client certificate"
+        }
         _ => "the TLS handshake with the broker fails",
     }
 }

@@ -51,6 +51,14 @@ pub(crate) enum OpenError {
     Refused(#[source] Fault),
 }
 
+impl OpenError {
+    /// What TLS has to do with a read that failed. In 1.3 a broker judges our certificate when the handshake is over for us.
+    pub(crate) fn of_tls(error: &io::Error) -> Option<Self> {
+        let said = error.get_ref()?.downcast_ref::<rustls::Error>()?;
+        Some(Self::Tls(io::Error::other(said.clone())))
+    }
+}
+
 /// Dials and logs in. `purpose` tells our connections apart in the broker's own tools.
 pub(crate) async fn open(
     broker: &Broker,
@@ -64,9 +72,7 @@ pub(crate) async fn open(
             password: broker.password.read().map_err(OpenError::Secret)?,
         };
         let stream = dial(addr, &broker.tls).await?;
-        handshake(broker, addr, purpose, login, stream)
-            .await
-            .map_err(OpenError::Refused)
+        handshake(broker, addr, purpose, login, stream).await
     };
     timeout(broker.connect_timeout, opened)
         .await
@@ -79,7 +85,7 @@ async fn handshake(
     purpose: &str,
     login: Login,
     stream: dial::Stream,
-) -> Result<Connection, Fault> {
+) -> Result<Connection, OpenError> {
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
@@ -119,8 +125,11 @@ async fn handshake(
         .await
         .map(|inner| Connection::new(inner, returns))
         .map_err(|error| match error.kind() {
-            ErrorKind::ProtocolError(_) => fault(&error),
-            _ => Fault::Lost,
+            ErrorKind::ProtocolError(_) => OpenError::Refused(fault(&error)),
+            ErrorKind::IOError(error) => {
+                OpenError::of_tls(error).unwrap_or(OpenError::Refused(Fault::Lost))
+            }
+            _ => OpenError::Refused(Fault::Lost),
         })
 }
 

@@ -88,6 +88,8 @@ pub(crate) struct Wire {
     machine: Connection,
     /// TLS may hold back the end of what was written.
     unflushed: bool,
+    /// What TLS said, if that ended the connection.
+    not_secured: Option<OpenError>,
     /// Our session; answers to requesters have one of their own.
     session: u16,
     attach_timeout: Duration,
@@ -123,14 +125,22 @@ impl Wire {
                 input: Input::new(),
                 machine: Connection::dial(terms, calling, Instant::now()),
                 unflushed: false,
+                not_secured: None,
                 session: 0,
                 attach_timeout: broker.attach_timeout,
                 anew,
             };
-            while !matches!(
-                wire.next().await.map_err(NotOpen::Refused)?,
-                Event::Opened(_)
-            ) {}
+            loop {
+                match wire.next().await {
+                    Ok(Event::Opened(_)) => break,
+                    Ok(_) => {}
+                    Err(fault) => {
+                        return Err(wire
+                            .not_secured
+                            .map_or(NotOpen::Refused(fault), NotOpen::Dial));
+                    }
+                }
+            }
             // Every broker takes one, under this number.
             wire.session = wire.machine.begin().unwrap_or_default();
             Ok(wire)
@@ -263,7 +273,11 @@ impl Wire {
             }
             read = self.read.read_buf(&mut self.input.bytes) => match read {
                 Ok(count @ 1..) => self.input.came(count),
-                Ok(0) | Err(_) => return Err(Fault::Lost),
+                Ok(0) => return Err(Fault::Lost),
+                Err(error) => {
+                    self.not_secured = OpenError::of_tls(&error);
+                    return Err(Fault::Lost);
+                }
             },
             () = sleep_until(due) => {
                 let looked = self.machine.check_time(Instant::now());
