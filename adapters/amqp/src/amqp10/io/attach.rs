@@ -97,11 +97,20 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
         let text = "no such terminus: nothing is kept of links that are gone";
         refuse(op, Refusal::Unsupported, Condition::NotFound, text)
     };
-    if goes_on && attach.role == Role::Sender {
-        return no_terminus();
-    }
     match attach.role {
         Role::Sender => {
+            let wanted = attach.target.as_ref().map_or(0, durability);
+            let named = attach.target.as_ref().and_then(Target::address);
+            // The address of a route outlives every link, and a receiver that settles first has no deliveries to remember.
+            let lasts = wanted > 0
+                && host.keeps(caller.principal.as_str())
+                && named.is_some_and(|it| *it != *host.questions.address());
+            if goes_on && !lasts {
+                return no_terminus();
+            }
+            if wanted > u32::from(lasts) && host.config.strict_terminus {
+                return unsupported("nothing is kept of what a sender has not settled");
+            }
             let asks = host.outlets.iter().any(|it| it.asks());
             let accepted = |target, unsettled_only| Accepted {
                 source: attach.source.clone().map(forgetful),
@@ -139,9 +148,17 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 let text = "this address wants to hear of every outcome: send unsettled";
                 return refuse(op, Refusal::Unsupported, Condition::NotAllowed, text);
             }
+            let mut target = Target::node(Some(address));
+            if lasts
+                && let Target::Node {
+                    durable, expiry, ..
+                } = &mut target
+            {
+                (*durable, *expiry) = (1, Expiry::Never);
+            }
             let accepted = Accepted {
                 source: attach.source.clone().map(forgetful),
-                target: Some(Target::node(Some(address))),
+                target: Some(target),
                 max_message_bytes: host.config.max_encoded_bytes(),
                 credit: inlet.config.credit,
                 unsettled_only: !inlet.lets_go(),
@@ -283,6 +300,16 @@ fn topic_filter(asked: &Value) -> (Option<Box<str>>, Value) {
     match known.next() {
         None => (None, Value::Null),
         Some((pattern, pair)) => (Some(pattern), Value::Map(vec![pair.clone()])),
+    }
+}
+
+/// What of a target is to outlive its connection: 0 nothing, 1 its configuration, 2 its unsettled deliveries too. [AMQP10 3.5.5]
+fn durability(target: &Target) -> u32 {
+    match target {
+        Target::Node {
+            durable, expiry, ..
+        } => (*durable).max((*expiry == Expiry::Never).into()),
+        Target::Coordinator => 0,
     }
 }
 

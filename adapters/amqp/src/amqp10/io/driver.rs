@@ -30,7 +30,9 @@ use super::login;
 use super::opening::{Answer, Openings};
 use super::seen::Seen;
 use crate::amqp10::Caller;
-use crate::amqp10::codec::{Attach, Condition, DeliveryState, ErrorBody, Role, SaslCode, Target};
+use crate::amqp10::codec::{
+    Attach, Condition, DeliveryState, ErrorBody, Role, SaslCode, Target, Value,
+};
 use crate::amqp10::config::{AuthMethod, FULL_BYTES, HELD_BYTES, OUT_BYTES};
 use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
 use crate::amqp10::state::{Connection, Event, LinkId, Terms};
@@ -515,7 +517,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 if let Some(inlets) = &mut self.inlets {
                     inlets.attach(link, &inlet);
                 }
-                self.connection.accept(link, accepted);
+                // We have none of its earlier deliveries, so it sends them again. [AMQP10 2.6.13]
+                let ours = attach.unsettled.map(|_| Value::Map(Vec::new()));
+                self.connection.accept_again(link, accepted, ours, false);
                 if let Some(streaming) = &inlet.streaming {
                     self.connection.watch_above(link, streaming.above_bytes());
                 }
