@@ -283,3 +283,115 @@ fn amqp_10_a_listener_takes_up_to_a_gibibyte() {
         assert_eq!(found.contains(&"E007"), is_refused, "{protocol}: {found:?}");
     }
 }
+
+/// The example with one more route, whose keys these are.
+fn codes_with(route: &str) -> Vec<&'static str> {
+    let good = EXAMPLE.replace("/events/{1}", "/events");
+    codes(load_with(
+        &format!("{good}[[route]]\nname = 'more'\n{route}"),
+        &[],
+    ))
+}
+
+/// Where the configuration itself says that the exchange feeds the queue; the mark of the gateway ends all other circles.
+#[test]
+fn amqp_15_loops_through_a_broker_are_refused() {
+    let bound = "queue = 'q', bind = { exchange = 'x', key = ['a.#', 'b'] }";
+    for (broker, from, to, is_loop) in [
+        (
+            "rabbit",
+            "queue = 'q'",
+            "exchange = '', routing_key = 'q'",
+            true,
+        ),
+        (
+            "rabbit",
+            "queue = 'q'",
+            "exchange = '', routing_key = 'other'",
+            false,
+        ),
+        ("rabbit", "queue = 'q'", "exchange = 'x'", false),
+        (
+            "rabbit",
+            "queue = 'q'",
+            "exchange = 'x', bind = { queue = 'q' }",
+            true,
+        ),
+        ("rabbit", bound, "exchange = 'x'", true),
+        (
+            "rabbit",
+            bound,
+            "exchange = 'x', routing_key = 'c.{topic}'",
+            false,
+        ),
+        ("rabbit", bound, "exchange = 'y'", false),
+        ("bus", "address = 'q'", "address = 'q'", true),
+        ("bus", "address = 'q'", "address = 'other'", false),
+    ] {
+        let route = format!(
+            "from = {{ broker = '{broker}', {from} }}\nto = {{ broker = '{broker}', {to} }}\n"
+        );
+        assert_eq!(
+            codes_with(&route),
+            Vec::from_iter(is_loop.then_some("E039")),
+            "{route}"
+        );
+        assert!(codes_with(&format!("{route}allow_cycle = true")).is_empty());
+    }
+    let there_and_back = "from = { broker = 'rabbit', queue = 'q' }
+        to = { broker = 'bus', address = 'n' }
+        [[route]]
+        name = 'back'
+        from = { broker = 'bus', address = 'n' }
+        to = { broker = 'rabbit', exchange = '', routing_key = 'q' }";
+    assert_eq!(codes_with(there_and_back), ["E039"]);
+}
+
+/// Each is refused, and the finding names the key. What has no key can't be asked for.
+#[test]
+fn amqp_15_keys_are_named_with_their_reasons() {
+    let good = EXAMPLE.replace("/events/{1}", "/events");
+    for (written, instead, key) in [
+        (
+            "\"publish\" }\ndelivery = \"at-most-once\"",
+            "\"publish\" }\ndelivery = \"at-least-once\"",
+            "delivery",
+        ),
+        ("prefetch = 64", "no_ack = true", "no_ack"),
+        ("prefetch = 64", "no_local = true", "no_local"),
+        (
+            "\"shipments\", ",
+            "\"shipments\", confirm = false, ",
+            "confirm",
+        ),
+        (
+            "\"orders-in\"",
+            "\"orders-in\"\ndead_letter.to = \"broker\"",
+            "dead_letter.to",
+        ),
+        ("credit = 10", "settle = \"second\"", "settle"),
+        ("weida = \"/shipments\"", "weida = \"/{topic}\"", "weida"),
+        (
+            "/uploads\", credit",
+            &*format!("/{}\", credit", "x".repeat(512)),
+            "address",
+        ),
+        (
+            "127.0.0.1:5672\"\nauth = [\"anonymous\"]",
+            "0.0.0.0:5672\"\nauth = [\"password\"]",
+            "allow_plaintext_password",
+        ),
+        (
+            "amqp = { strict_terminus = true, disclose = true, max_hold = \"1m\" }",
+            "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\nengine = 'memory'",
+            "durable_terminus",
+        ),
+    ] {
+        assert!(good.contains(written), "{written}");
+        let Err(report) = load_with(&good.replacen(written, instead, 1), &[]) else {
+            panic!("not refused: {instead}");
+        };
+        let said = report.to_text(false);
+        assert!(said.contains(key), "{said}");
+    }
+}

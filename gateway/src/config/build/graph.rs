@@ -3,6 +3,8 @@
 //! Nodes are listener groups, brokers and paths bound here; a route is an edge. An edge can follow another when what the first one
 //! writes may be what the second one reads.
 
+use weida_amqp::AMQP;
+use weida_amqp::amqp091::{Bound, Topology};
 use weida_bridge::names::{Space, WEIDA};
 use weida_mqtt::client::VersionChoice;
 
@@ -62,9 +64,12 @@ pub(super) fn cycles(
     }
     echoes(&edges, brokers, report);
     for cycle in told {
-        let through_broker = |index: &usize| matches!(edges[*index].to, Node::Broker(_));
+        // What a broker does with a message is its own affair, unless the configuration says it.
+        let is_open = |(one, next): (&usize, &usize)| {
+            matches!(edges[*one].to, Node::Broker(_)) && !feeds(&edges[*one], &edges[*next])
+        };
         if cycle.iter().any(|index| edges[*index].route.allow_cycle)
-            || cycle.iter().any(through_broker)
+            || cycle.iter().zip(cycle.iter().cycle().skip(1)).any(is_open)
         {
             continue;
         }
@@ -81,6 +86,31 @@ pub(super) fn cycles(
         let help = "make the names disjoint, or say `allow_cycle = true` on one of them (`max_hops` then ends it)";
         report.error("E039", &last.at, &last.path, message, help.to_owned());
     }
+}
+
+/// Whether one route is known to write into the AMQP queue that another reads at the same broker. `[amqp 15]`
+fn feeds(writer: &Edge<'_>, reader: &Edge<'_>) -> bool {
+    let (to, from) = (&writer.route.config.to, &reader.route.config.from);
+    let (to, from) = match (to.foreign(), from.foreign()) {
+        (Some(ForeignEnd::Node(to)), Some(ForeignEnd::Node(from))) => {
+            return to.address == from.address;
+        }
+        (Some(ForeignEnd::Exchange(to)), Some(ForeignEnd::Queue(from))) => (to, from),
+        _ => return false,
+    };
+    if to.exchange.is_empty() {
+        return *writer.route.template == *from.queue;
+    }
+    let topologies = [&*to.topology, &*from.topology].into_iter();
+    let mut bindings = topologies.flat_map(|it| match it {
+        Topology::Declare(declared) => &declared.bindings[..],
+        Topology::Passive | Topology::Off => &[],
+    });
+    bindings.any(|it| {
+        *it.exchange == *to.exchange
+            && matches!(&it.to, Bound::Queue(queue) if **queue == *from.queue)
+            && meet(&writer.writes, &levels(&it.routing_key, &AMQP))
+    })
 }
 
 /// What one route writes to a broker comes back through another that reads it there, wherever it went before. 5.0 can be told
