@@ -127,6 +127,15 @@ fn amqp_10_a_section_has_256_entries_and_no_more() {
     assert_eq!(decoded, Err(DecodeError::Crowded));
 }
 
+#[test]
+fn amqp_10_section_bytes_end_at_64_kibibytes() {
+    let of = |bytes: u32| {
+        let binary = [&[0xb0][..], &bytes.to_be_bytes(), &vec![0; bytes as usize]];
+        Message::decode(&flow_with_properties(&binary.concat()))
+    };
+    assert!(of(63 << 10).is_ok() && of(64 << 10).is_err());
+}
+
 /// A map with a key and no value, text that is none, and types that nobody knows.
 #[test]
 fn amqp_17_odd_values_are_errors() {

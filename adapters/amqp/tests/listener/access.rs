@@ -22,7 +22,7 @@ impl Logins for Ann {
     }
 }
 
-fn guarded() -> Config {
+pub(crate) fn guarded() -> Config {
     let mut config = config(&[("in", Pattern::Push)]);
     config.listeners[0].auth = vec![AuthMethod::Password];
     config.listeners[0].logins = Some(Arc::new(Ann));
@@ -79,6 +79,47 @@ async fn amqp_b07_denied_and_unknown_addresses_look_alike() {
         client.sender(3, "open").await.unwrap();
         world.stop().await;
     }
+}
+
+#[tokio::test]
+async fn amqp_b07_an_address_distributes_in_one_way() {
+    for (pattern, own, other) in [
+        (Pattern::Pull, "move", "copy"),
+        (Pattern::Subscribe, "copy", "move"),
+    ] {
+        let fabric = MemoryFabric::new();
+        let _out = fabric.add_egress("out", 1);
+        let world = World::start(fabric, config(&[("out", pattern)])).await;
+        let mut client = Client::connect(world.addr).await;
+        let source = |mode: &str| Source {
+            address: Some("out".into()),
+            distribution_mode: Some(mode.into()),
+            ..Source::default()
+        };
+        let refused = client.receiver_of(0, source(other)).await.unwrap_err();
+        assert_eq!(&*refused, "amqp:not-implemented");
+        client.receiver_of(1, source(own)).await.unwrap();
+        world.stop().await;
+    }
+}
+
+/// Routes have no list of their own: who may use one is said by grants. [amqp 15]
+#[tokio::test]
+async fn amqp_15_anonymous_clients_have_no_address_of_logins() {
+    let fabric = MemoryFabric::new();
+    fabric.add_ingress("in", Outcome::Receipt);
+    let mut config = guarded();
+    config.listeners[0].auth.push(AuthMethod::Anonymous);
+    config.grants[0].who = vec!["user:*".into()];
+    let world = World::start(fabric, config).await;
+    let mut nobody = Client::connect(world.addr).await;
+    assert_eq!(
+        &*nobody.sender(0, "in").await.unwrap_err(),
+        "amqp:not-found"
+    );
+    let mut ann = Client::connect_as(world.addr, b"\0ann\0pw").await.unwrap();
+    ann.sender(0, "in").await.unwrap();
+    world.stop().await;
 }
 
 /// Whoever connects and says nothing does not keep a place. [amqp 21 B-14]
@@ -146,14 +187,16 @@ async fn amqp_b13_noise_disturbs_nobody_else() {
 /// [amqp 21 B-14]
 #[tokio::test]
 async fn amqp_b14_many_clients_with_many_links() {
-    const CLIENTS: u64 = 200;
+    // Both ends of 500 are more files than a process may have on many machines.
+    let count = std::env::var_os("WEIDA_LONG").map_or(200, |_| 500);
     let fabric = MemoryFabric::new();
     fabric.add_ingress("in", Outcome::Receipt);
     fabric.add_egress("out", 1);
-    let config = config(&[("in", Pattern::Push), ("out", Pattern::Pull)]);
+    let mut config = config(&[("in", Pattern::Push), ("out", Pattern::Pull)]);
+    config.listeners[0].max_connections_per_ip = 500;
     let world = World::start(fabric, config).await;
     let mut clients = Vec::new();
-    for _ in 0..CLIENTS {
+    for _ in 0..count {
         let mut client = Client::connect(world.addr).await;
         client.sender(0, "in").await.unwrap();
         client.sender(1, "in").await.unwrap();
@@ -161,7 +204,7 @@ async fn amqp_b14_many_clients_with_many_links() {
         client.receiver(3, "out", 10).await.unwrap();
         clients.push(client);
     }
-    assert_eq!(world.metrics.sessions.get(), CLIENTS);
+    assert_eq!(world.metrics.sessions.get(), count);
     for client in clients.iter_mut().step_by(2) {
         let id = client.send(1, &crate::client::message("a", "1")).await;
         let accepted = weida_amqp::amqp10::codec::DeliveryState::Accepted;

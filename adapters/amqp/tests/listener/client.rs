@@ -28,7 +28,7 @@ impl Client {
     pub(crate) async fn connect(addr: SocketAddr) -> Self {
         let mut client = Self::dial(addr).await;
         client.write(Header::Amqp.as_bytes()).await;
-        client.open().await;
+        client.open().await.unwrap();
         client
     }
 
@@ -38,7 +38,7 @@ impl Client {
         socket.set_recv_buffer_size(16 << 10).unwrap();
         let mut client = Self::over(socket.connect(addr).await.unwrap());
         client.write(Header::Amqp.as_bytes()).await;
-        client.open().await;
+        client.open().await.unwrap();
         client
     }
 
@@ -79,7 +79,15 @@ impl Client {
         }
     }
 
-    async fn open(&mut self) {
+    /// Logs in and opens; the condition when there is no room for it.
+    pub(crate) async fn connect_as(addr: SocketAddr, response: &[u8]) -> Result<Self, Box<str>> {
+        let (mut client, code) = Self::login(addr, response).await;
+        assert_eq!(code, Some(SaslCode::Ok));
+        client.write(Header::Amqp.as_bytes()).await;
+        client.open().await.map(|()| client)
+    }
+
+    async fn open(&mut self) -> Result<(), Box<str>> {
         self.header().await;
         self.say(Performative::Open(Open::new("test"))).await;
         self.say(Performative::Begin(Begin {
@@ -90,9 +98,11 @@ impl Client {
             handle_max: 100,
         }))
         .await;
-        self.wait(|it| matches!(it, Performative::Begin(_)))
-            .await
-            .unwrap();
+        let answer = self.wait(|it| matches!(it, Performative::Begin(_) | Performative::Close(_)));
+        match answer.await.unwrap() {
+            (Performative::Close(close), _) => Err(close.error.unwrap().condition),
+            _ => Ok(()),
+        }
     }
 
     async fn header(&mut self) {
@@ -107,7 +117,7 @@ impl Client {
         let _: std::io::Result<()> = self.stream.write_all(bytes).await;
     }
 
-    async fn say(&mut self, performative: Performative) {
+    pub(crate) async fn say(&mut self, performative: Performative) {
         self.say_with(performative, &[]).await;
     }
 

@@ -8,9 +8,12 @@
 
 mod access;
 mod client;
+mod failures;
+mod limits;
 mod names;
 mod reading;
 mod requests;
 mod resuming;
+mod senders;
 mod sending;
 mod world;

@@ -19,7 +19,7 @@ use crate::reading::envelope;
 use crate::world::{PATIENCE, World, config};
 
 /// One run of a gateway over a store, with the route `out`.
-async fn run(store: &Arc<MemoryStore>) -> (World, EgressProbe) {
+pub(crate) async fn run(store: &Arc<MemoryStore>) -> (World, EgressProbe) {
     let store = Arc::clone(store) as Arc<dyn Store>;
     run_with(Termini::load(store).await.unwrap()).await
 }
@@ -34,12 +34,12 @@ async fn run_with(termini: Arc<Termini>) -> (World, EgressProbe) {
     (World::start(fabric, config).await, out)
 }
 
-fn store() -> Arc<MemoryStore> {
+pub(crate) fn store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(1000, 1 << 20))
 }
 
 /// A link that is to be there for ever; `unsettled` is what its client says of an earlier life.
-fn durable(name: &str, unsettled: Option<Value>) -> Attach {
+pub(crate) fn durable(name: &str, unsettled: Option<Value>) -> Attach {
     Attach {
         unsettled,
         source: Some(Source {

@@ -69,14 +69,21 @@ pub(crate) struct Peer {
 impl Peer {
     /// The next thing that the client does.
     pub(crate) async fn event(&mut self) -> Event {
+        self.next().await.expect("it is there")
+    }
+
+    /// The same; `None` when it is gone.
+    pub(crate) async fn next(&mut self) -> Option<Event> {
         loop {
             let now = Instant::now();
             if let Some(event) = self.machine.receive(&mut self.input, now).unwrap() {
-                return event;
+                return Some(event);
             }
             self.flush().await;
             let read = timeout(PATIENCE, self.stream.read_buf(&mut self.input)).await;
-            assert_ne!(read.expect("an event in time").unwrap(), 0, "it is there");
+            read.expect("an event in time")
+                .ok()
+                .filter(|count| *count > 0)?;
         }
     }
 

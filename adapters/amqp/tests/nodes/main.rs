@@ -7,6 +7,7 @@
 )]
 
 mod broker;
+mod failures;
 mod links;
 mod reading;
 mod requests;

@@ -71,7 +71,17 @@ impl World {
         sources: Vec<NodeSource>,
         sinks: Vec<NodeSink>,
     ) -> Self {
-        let hub = Broker {
+        Self::start_with(fabric, broker, sources, sinks, |_| {})
+    }
+
+    pub(crate) fn start_with(
+        fabric: MemoryFabric,
+        broker: &broker::Broker,
+        sources: Vec<NodeSource>,
+        sinks: Vec<NodeSink>,
+        change: fn(&mut Broker),
+    ) -> Self {
+        let mut hub = Broker {
             attach_timeout: Duration::from_millis(300),
             reconnect: Reconnect {
                 min: Duration::from_millis(1),
@@ -80,6 +90,7 @@ impl World {
             },
             ..Broker::new("hub", broker.addr())
         };
+        change(&mut hub);
         let config = ConnectorConfig {
             brokers: vec![hub],
             sources,

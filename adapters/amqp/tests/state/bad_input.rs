@@ -164,3 +164,23 @@ async fn amqp_17_more_for_ever_is_bounded() {
     }
     assert!(ended);
 }
+
+#[tokio::test]
+async fn amqp_17_tags_have_32_bytes_and_are_there() {
+    let tagged = |bytes: Option<usize>| {
+        let mut client = Client::open();
+        client.sender(0, 5);
+        let transfer = weida_amqp::amqp10::codec::Transfer {
+            delivery_id: Some(0),
+            delivery_tag: bytes.map(|bytes| vec![0; bytes].into()),
+            ..Default::default()
+        };
+        client.say_with(0, Performative::Transfer(transfer), b"x")
+    };
+    delivered(tagged(Some(32)).unwrap());
+    assert_eq!(
+        tagged(Some(33)).unwrap_err().condition,
+        Condition::InvalidField
+    );
+    assert!(matches!(&*tagged(None).unwrap(), [Event::Detached(_)]));
+}

@@ -108,3 +108,20 @@ async fn amqp_11_a_bare_header_is_no_way_around_the_login() {
     assert_eq!(&client.machine.output()[..], Header::Sasl.as_bytes());
     assert!(client.machine.is_over());
 }
+
+#[tokio::test]
+async fn amqp_17_sasl_frames_that_are_empty_or_come_twice_end_the_login() {
+    let mut client = Client::new(guarded());
+    client.bytes(Header::Sasl.as_bytes()).unwrap();
+    client.bytes(b"\0\0\0\x08\x02\x01\0\0").unwrap();
+    assert!(client.machine.is_over());
+    assert_eq!(outcome(&mut client), Some(SaslCode::Sys));
+    for code in [SaslCode::Auth, SaslCode::Ok] {
+        let mut client = Client::new(guarded());
+        client.bytes(Header::Sasl.as_bytes()).unwrap();
+        assert_eq!(client.bytes(&init("PLAIN").repeat(2)).unwrap().len(), 1);
+        client.machine.logged_in(code);
+        assert!(client.bytes(&[]).unwrap().is_empty());
+        assert!(client.machine.is_over());
+    }
+}

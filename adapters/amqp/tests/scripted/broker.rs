@@ -1,0 +1,190 @@
+//! A broker that opens and closes by itself, sends no heartbeats, and otherwise does what the test says.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::world::PATIENCE;
+
+const METHOD: u8 = 1;
+const HEADER: u8 = 2;
+pub(crate) const BODY: u8 = 3;
+
+/// Class and number.
+pub(crate) type Method = (u8, u8);
+const START: Method = (10, 10);
+const START_OK: Method = (10, 11);
+const TUNE: Method = (10, 30);
+const TUNE_OK: Method = (10, 31);
+const OPEN: Method = (10, 40);
+pub(crate) const CLOSE: Method = (10, 50);
+pub(crate) const BLOCKED: Method = (10, 60);
+const CHANNEL_OPEN: Method = (20, 10);
+pub(crate) const CHANNEL_CLOSE: Method = (20, 40);
+pub(crate) const DECLARE: Method = (50, 10);
+const QOS: Method = (60, 10);
+pub(crate) const CONSUME: Method = (60, 20);
+const CANCEL: Method = (60, 30);
+const DELIVER: Method = (60, 60);
+const ACK: Method = (60, 80);
+const NACK: Method = (60, 120);
+pub(crate) const SELECT: Method = (85, 10);
+
+/// Hands over each connection on which a route begins to read or write.
+pub(crate) async fn serve(listener: TcpListener, ready: mpsc::Sender<Peer>) {
+    let mut connections = JoinSet::new();
+    while let Ok((stream, _)) = listener.accept().await {
+        let ready = ready.clone();
+        connections.spawn(async move {
+            let mut peer = Peer {
+                stream,
+                channel: 0,
+                tuned: Vec::new(),
+                prefetch: 0,
+            };
+            peer.stream.read_u64().await.ok()?;
+            peer.say(START, b"\0\x09\0\0\0\0\0\0\0\x05PLAIN\0\0\0\x05en_US")
+                .await;
+            peer.until(&[CONSUME, SELECT]).await?;
+            ready.send(peer).await.ok()
+        });
+    }
+}
+
+/// What the client says of a delivery.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Settled {
+    Ack(u8),
+    Requeue(u8),
+    Reject(u8),
+}
+
+/// One connection of the client.
+pub(crate) struct Peer {
+    stream: TcpStream,
+    /// The one that was opened last.
+    channel: u16,
+    /// The bounds that it chose where we state none.
+    pub(crate) tuned: Vec<u8>,
+    pub(crate) prefetch: u16,
+}
+
+impl Peer {
+    async fn write(&mut self, kind: u8, channel: u16, payload: &[u8]) {
+        let frame = [&[kind][..], &channel.to_be_bytes(), &long(payload), b"\xce"].concat();
+        // Some tests go on talking to a client that has left.
+        let _: std::io::Result<()> = self.stream.write_all(&frame).await;
+    }
+
+    pub(crate) async fn frame(&mut self, kind: u8, payload: &[u8]) {
+        self.write(kind, self.channel, payload).await;
+    }
+
+    pub(crate) async fn say(&mut self, (class, number): Method, fields: &[u8]) {
+        let channel = if class == START.0 { 0 } else { self.channel };
+        self.write(METHOD, channel, &[&[0, class, 0, number], fields].concat())
+            .await;
+    }
+
+    /// Ends the connection or the channel.
+    pub(crate) async fn close(&mut self, what: Method, code: u16) {
+        self.say(
+            what,
+            &[&code.to_be_bytes()[..], b"\x03why\0\0\0\0"].concat(),
+        )
+        .await;
+    }
+
+    /// The next frame, answered where every broker would.
+    async fn hear(&mut self) -> Option<(u8, Vec<u8>)> {
+        let kind = self.stream.read_u8().await.ok()?;
+        let channel = self.stream.read_u16().await.ok()?;
+        let mut payload = vec![0; self.stream.read_u32().await.ok()? as usize];
+        self.stream.read_exact(&mut payload).await.ok()?;
+        self.stream.read_u8().await.ok()?;
+        if let (METHOD, [_, class, _, number, fields @ ..]) = (kind, &*payload) {
+            let ok = (*class, number + 1);
+            match (*class, *number) {
+                START_OK => self.say(TUNE, &[0; 8]).await,
+                TUNE_OK => self.tuned = fields.to_vec(),
+                OPEN => self.say(ok, &[0]).await,
+                CHANNEL_OPEN => {
+                    self.channel = channel;
+                    self.say(ok, &[0; 4]).await;
+                }
+                QOS => {
+                    self.prefetch = u16::from_be_bytes([fields[4], fields[5]]);
+                    self.say(ok, &[]).await;
+                }
+                DECLARE => self.say(ok, b"\x09amq.gen-1\0\0\0\0\0\0\0\0").await,
+                CONSUME | CANCEL => self.say(ok, b"\x01c").await,
+                SELECT | CLOSE | CHANNEL_CLOSE => self.say(ok, &[]).await,
+                _ => {}
+            }
+        }
+        Some((kind, payload))
+    }
+
+    /// The next of these methods with its fields; `None` when the client is gone.
+    pub(crate) async fn until(&mut self, wanted: &[Method]) -> Option<(Method, Vec<u8>)> {
+        loop {
+            let (kind, payload) = self.hear().await?;
+            if kind == METHOD && wanted.contains(&(payload[1], payload[3])) {
+                return Some(((payload[1], payload[3]), payload[4..].to_vec()));
+            }
+        }
+    }
+
+    /// Everything in front of a body of so many bytes; `headers` are the entries of its table.
+    pub(crate) async fn announce(&mut self, tag: u64, headers: &[u8], bytes: u64) {
+        self.say(
+            DELIVER,
+            &[&b"\x01c"[..], &tag.to_be_bytes(), b"\0\0\x01k"].concat(),
+        )
+        .await;
+        let header = [
+            &[0, 60, 0, 0][..],
+            &bytes.to_be_bytes(),
+            &[0x20, 0],
+            &long(headers),
+        ];
+        self.frame(HEADER, &header.concat()).await;
+    }
+
+    pub(crate) async fn deliver(&mut self, tag: u8, headers: &[u8]) {
+        self.announce(tag.into(), headers, 5).await;
+        self.frame(BODY, b"whole").await;
+    }
+
+    pub(crate) async fn settled(&mut self) -> Settled {
+        let said = timeout(PATIENCE, self.until(&[ACK, NACK])).await.unwrap();
+        match said.expect("the connection lives") {
+            (ACK, fields) => Settled::Ack(fields[7]),
+            (_, fields) if fields[8] & 2 != 0 => Settled::Requeue(fields[7]),
+            (_, fields) => Settled::Reject(fields[7]),
+        }
+    }
+
+    /// The properties of the next message as they are spelled, its id among them.
+    pub(crate) async fn published(&mut self) -> Vec<u8> {
+        loop {
+            if let (HEADER, header) = timeout(PATIENCE, self.hear()).await.unwrap().unwrap() {
+                assert_eq!(self.hear().await.unwrap().0, BODY);
+                return header;
+            }
+        }
+    }
+
+    /// All messages of the channel up to this one.
+    pub(crate) async fn confirm(&mut self, nth: u64) {
+        self.say(ACK, &[&nth.to_be_bytes()[..], &[1]].concat())
+            .await;
+    }
+}
+
+/// With their length in front.
+pub(crate) fn long(bytes: &[u8]) -> Vec<u8> {
+    [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
+}

@@ -1,0 +1,216 @@
+//! Brokers that stop, fall silent and refuse, at the very moment that a test chooses. [amqp 16] [amqp 20]
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+use weida_amqp::amqp091::{Broker, BrokerState, Ended};
+use weida_bridge::{DropCause, Envelope, Outcome, Refusal, RouteId};
+use weida_core::Topic;
+use weida_testkit::eventually;
+
+use crate::broker::{BLOCKED, CHANNEL_CLOSE, CLOSE, DECLARE, SELECT, Settled};
+use crate::world::{PATIENCE, World};
+
+/// Time for something to happen that must not.
+const A_WHILE: Duration = Duration::from_millis(200);
+
+fn envelope() -> Envelope {
+    Envelope::new(
+        RouteId::new("r"),
+        Topic::new("a").unwrap(),
+        "1".into(),
+        Instant::now(),
+    )
+}
+
+fn hasty(broker: &mut Broker) {
+    broker.heartbeat = Duration::from_secs(1);
+}
+
+#[tokio::test]
+async fn amqp_10_tuning_and_prefetch_are_told_to_the_broker() {
+    let (mut world, _probe) = World::reading(|_| {}).await;
+    let peer = world.peer().await;
+    // 64 channels, frames of 128 KiB, a heartbeat of 10 s.
+    assert_eq!(peer.tuned, [0, 64, 0, 2, 0, 0, 0, 10]);
+    assert_eq!(peer.prefetch, 128);
+    world.end(peer).await;
+}
+
+/// As many as were in flight come twice, each under the id that it had.
+#[tokio::test]
+async fn amqp_10_in_flight_amqp_16_killed_publish_repeats_what_was_unconfirmed() {
+    let (mut world, probe) = World::writing(|_| {}).await;
+    let mut peer = world.peer().await;
+    let (mut settling, mut sent) = (Vec::new(), Vec::new());
+    for _ in 0..257 {
+        settling.push(probe.push(envelope()).await.unwrap());
+    }
+    for _ in 0..256 {
+        sent.push(peer.published().await);
+    }
+    assert_ne!(sent[0], sent[1], "each has an id");
+    assert!(timeout(A_WHILE, peer.published()).await.is_err());
+    drop(peer);
+    let mut peer = world.peer().await;
+    for before in sent {
+        assert_eq!(peer.published().await, before);
+    }
+    peer.confirm(256).await;
+    peer.published().await;
+    peer.confirm(257).await;
+    for settled in settling {
+        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    }
+    assert_eq!(world.metrics.republished.get(), 256);
+    world.end(peer).await;
+}
+
+/// What the broker says after its goodbye means nothing, and no word of the old connection is said on the new one.
+#[tokio::test]
+async fn amqp_16_stopped_consume_amqp_17_after_close_amqp_20_07_nothing_old_is_heard() {
+    let (mut world, probe) = World::reading(|_| {}).await;
+    let mut old = world.peer().await;
+    probe.hold();
+    old.deliver(1, &[]).await;
+    assert!(eventually(|| probe.held() == 1, PATIENCE).await);
+    old.close(CLOSE, 320).await;
+    old.say(BLOCKED, b"\x03why").await;
+    let mut peer = world.peer().await;
+    probe.release_all();
+    assert!(timeout(A_WHILE, peer.settled()).await.is_err());
+    peer.deliver(1, &[]).await;
+    assert_eq!(peer.settled().await, Settled::Ack(1));
+    assert_eq!((probe.seen(), world.metrics.settle_stale.get()), (2, 1));
+    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn amqp_16_stopped_publish_amqp_20_01_no_message_hangs() {
+    let (mut world, probe) = World::writing(|_| {}).await;
+    let mut old = world.peer().await;
+    let settled = probe.push(envelope()).await.unwrap();
+    let sent = old.published().await;
+    old.close(CLOSE, 320).await;
+    let mut peer = world.peer().await;
+    assert_eq!(peer.published().await, sent);
+    peer.confirm(1).await;
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn amqp_16_cut_consume_amqp_20_04_an_idle_reader_notices_silence() {
+    let (mut world, _probe) = World::reading(hasty).await;
+    let _silent = world.peer().await;
+    let peer = world.peer().await;
+    assert!(world.metrics.ended(Ended::Lost).get() >= 1);
+    world.end(peer).await;
+}
+
+/// Silence, a cut, and silence again. A message whose time ran out meanwhile is not sent again.
+#[tokio::test]
+async fn amqp_16_cut_publish_amqp_20_15_a_writer_comes_back_again_and_again() {
+    let (mut world, probe) = World::writing(hasty).await;
+    let mut silent = world.peer().await;
+    let settled = probe.push(envelope()).await.unwrap();
+    let sent = silent.published().await;
+    let mut brief = envelope();
+    brief.expires_at = Some(Instant::now() + Duration::from_secs(1));
+    let brief = probe.push(brief).await.unwrap();
+    drop(world.peer().await);
+    let _silent_too = world.peer().await;
+    let mut peer = world.peer().await;
+    assert_eq!(peer.published().await, sent);
+    peer.confirm(1).await;
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    assert_eq!(timeout(PATIENCE, brief).await.unwrap().reached(), None);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn amqp_16_sigterm_publish_waits_for_confirmations() {
+    let (mut world, probe) = World::writing(|_| {}).await;
+    let mut peer = world.peer().await;
+    let settled = probe.push(envelope()).await.unwrap();
+    peer.published().await;
+    world.stop.cancel();
+    assert!(
+        timeout(A_WHILE, peer.until(&[CLOSE, CHANNEL_CLOSE]))
+            .await
+            .is_err()
+    );
+    peer.confirm(1).await;
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    world.end(peer).await;
+}
+
+/// An exchange that is gone, and a `user-id` that is not ours, long before `attempt_timeout`. [amqp 20.2] [amqp 21 A-6]
+#[tokio::test]
+async fn amqp_16_deleted_publish_fails_its_message_at_once() {
+    let (mut world, probe) = World::writing(|_| {}).await;
+    let mut peer = world.peer().await;
+    for (code, refusal) in [(404, Refusal::UnknownEndpoint), (406, Refusal::Rejected)] {
+        let settled = probe.push(envelope()).await.unwrap();
+        peer.published().await;
+        peer.close(CHANNEL_CLOSE, code).await;
+        assert_eq!(
+            timeout(PATIENCE, settled).await.unwrap(),
+            Outcome::Refused(refusal)
+        );
+        timeout(PATIENCE, peer.until(&[SELECT]))
+            .await
+            .unwrap()
+            .unwrap();
+    }
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn amqp_17_metadata_without_a_spelling_ends_its_message_alone() {
+    let (mut world, probe) = World::writing(|_| {}).await;
+    let mut peer = world.peer().await;
+    let mut odd = envelope();
+    odd.meta.push("x".repeat(256), "1").unwrap();
+    let odd = probe.push(odd).await.unwrap();
+    let good = probe.push(envelope()).await.unwrap();
+    peer.published().await;
+    peer.confirm(1).await;
+    assert_eq!(timeout(PATIENCE, good).await.unwrap(), Outcome::Accepted);
+    assert_eq!(odd.await, Outcome::Dropped(DropCause::BadPayload));
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn amqp_20_12_only_what_may_succeed_is_requeued() {
+    let (mut world, probe) = World::reading(|_| {}).await;
+    let mut peer = world.peer().await;
+    probe
+        .then(Outcome::Refused(Refusal::Rejected))
+        .then(Outcome::Indeterminate);
+    for (tag, said) in (1..).zip([Settled::Reject, Settled::Requeue, Settled::Ack]) {
+        peer.deliver(tag, &[]).await;
+        assert_eq!(peer.settled().await, said(tag));
+    }
+    world.end(peer).await;
+}
+
+/// No configuration says otherwise: the queue is made anew, and whoever waited at the old one is told. [amqp 7]
+#[tokio::test]
+async fn amqp_15_exclusive_queues_bring_no_answers_across_a_reconnect() {
+    let (mut world, probe) = World::asking().await;
+    let mut old = world.peer().await;
+    let asked = probe.request(envelope(), Instant::now() + PATIENCE).await;
+    old.published().await;
+    drop(old);
+    assert_eq!(asked.unwrap().await, Outcome::Indeterminate);
+    let mut peer = world.peer().await;
+    let (_, fields) = timeout(PATIENCE, peer.until(&[DECLARE]))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(fields[2], 0, "without its old name");
+    assert!(timeout(A_WHILE, peer.published()).await.is_err());
+    world.end(peer).await;
+}
