@@ -146,3 +146,32 @@ fn gateway_4_a_broker_that_is_back_shows_its_last_error() {
     until(|| gateway.get("brokers/b")["state"] == "running");
     assert!(gateway.get("brokers/b")["last_error"]["at"].is_string());
 }
+
+/// The broker never answers, and the store has room for one of two messages.
+#[test]
+fn gateway_14_a_full_store_is_an_alarm_of_the_route_that_spills() {
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let at = socket.local_addr().unwrap();
+    let mut gateway = Gateway::new(&format!(
+        "{MQTT}
+        [[route]]
+        name = 'out'
+        from = {{ listen = 'mqtt', filter = 't' }}
+        to = {{ broker = 'b', qos = 1 }}
+        overflow = 'spill'
+        [[broker]]
+        name = 'b'
+        protocol = 'mqtt'
+        url = 'mqtt://{at}'"
+    ));
+    let text = std::fs::read_to_string(gateway.path("gateway.toml")).unwrap();
+    gateway.write("gateway.toml", &format!("store.max_bytes = '1MiB'\n{text}"));
+    gateway.start();
+    let mut client = gateway.client("a");
+    let large = [&b"\0\x01t\0\x01\0"[..], &vec![b'x'; 600 << 10]].concat();
+    client.say(0x32, &large);
+    client.hear(0x40);
+    assert!(!gateway.has_alarm("store_full", "out"));
+    client.say(0x32, &large);
+    until(|| gateway.has_alarm("store_full", "out"));
+}

@@ -213,9 +213,13 @@ impl Wire {
     }
 
     pub(crate) fn say(&mut self, kind: u8, body: &[u8]) {
-        self.0
-            .write_all(&[&[kind, body.len() as u8], body].concat())
-            .unwrap();
+        let (mut head, mut rest) = (vec![kind], body.len());
+        while rest > 0x7F {
+            head.push(rest as u8 | 0x80);
+            rest >>= 7;
+        }
+        head.push(rest as u8);
+        self.0.write_all(&[&head, body].concat()).unwrap();
     }
 
     #[track_caller]
