@@ -1,5 +1,6 @@
 //! What users of other bridges complain of, as far as no row of the acceptance list shows it. [amqp 20]
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -125,4 +126,33 @@ pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabb
     client.put("open", "1").await;
     timeout(PATIENCE, open.next()).await.unwrap();
     world.stop().await;
+}
+
+/// A stop with a thousand on their way and a thousand behind them: the next run has the rest, and none comes twice.
+pub(crate) async fn amqp_20_13_an_early_stop_loses_nothing(rabbit: &Rabbit, client: &Client) {
+    client.queue("moved").await;
+    client.put_numbers("moved", 2000).await;
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("moved", Outcome::Receipt);
+    let mut wide = source("moved");
+    wide.prefetch = 1000;
+    let run = || {
+        World::start(
+            broker(&rabbit.url()),
+            fabric.clone(),
+            vec![wide.clone()],
+            Vec::new(),
+        )
+    };
+    probe.hold();
+    let world = run().await;
+    assert!(eventually(|| probe.held() == 1000, PATIENCE).await);
+    tokio::join!(world.stop(), async { probe.release_all() });
+    let world = run().await;
+    let mut seen = BTreeSet::new();
+    for _ in 0..2000 {
+        assert!(seen.insert(timeout(PATIENCE, probe.next()).await.unwrap().payload));
+    }
+    world.stop().await;
+    assert!(client.is_settled("moved").await);
 }

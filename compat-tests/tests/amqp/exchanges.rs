@@ -12,7 +12,8 @@ use weida_bridge::{MemoryFabric, Outcome, Reach, Refusal, RouteId, Template};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, World, broker, envelope, sink, source};
+use crate::world::{PATIENCE, World, broker, envelope, figure, sink, source};
+use crate::{complaints, queues};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exchanges() {
@@ -22,6 +23,10 @@ async fn exchanges() {
     amqp_a15_headers_of_every_type_cross_both_ways(&rabbit, &client).await;
     amqp_20_02_a_missing_exchange_breaks_its_route_alone(&rabbit, &client).await;
     amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(&rabbit, &client).await;
+    // These only need some broker.
+    queues::amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(&rabbit, &client).await;
+    queues::amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(&rabbit, &client).await;
+    complaints::amqp_20_13_an_early_stop_loses_nothing(&rabbit, &client).await;
     client.close().await;
 }
 
@@ -66,7 +71,7 @@ async fn amqp_a06_every_refusal_is_told_apart(rabbit: &Rabbit, client: &Client) 
         let taken = timeout(PATIENCE, settled).await.unwrap() == Outcome::Accepted;
         assert_eq!(taken, region == "eu");
     }
-    let long = "x".repeat((1 << 20) + 1);
+    let long = "x".repeat(figure(140 << 20, (1 << 20) + 1));
     let long = push(&wide, "a06", "eu.new", &long).await;
     assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
     let first = push(&narrow, "a06-small", "a", "1").await;

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weida_amqp::amqp091::{BrokerState, Ended};
 use weida_bridge::{MemoryFabric, Outcome, Reach};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::Relay;
-use crate::world::{PATIENCE, World, broker, envelope, sink, source};
+use crate::world::{PATIENCE, World, broker, envelope, figure, sink, source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outages() {
@@ -32,7 +32,7 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     let probe = fabric.add_ingress("a04", Outcome::Receipt);
     probe.hold();
     let mut hasty = broker(&relay.url());
-    hasty.heartbeat = Duration::from_secs(1);
+    hasty.heartbeat = figure(hasty.heartbeat, Duration::from_secs(1));
     hasty.connect_timeout = Duration::from_secs(1);
     let world = World::start(hasty, fabric, vec![source("a04")], Vec::new()).await;
     assert!(eventually(|| probe.held() == 100, PATIENCE).await);
@@ -41,9 +41,10 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     let away = || matches!(world.fabric.reach_of("a04"), Some(Reach::Away(_)));
     assert!(eventually(away, PATIENCE).await);
     let noticed = begun.elapsed();
-    assert!(noticed < Duration::from_secs(6), "{noticed:?}");
+    assert!(noticed < Duration::from_secs(figure(25, 6)), "{noticed:?}");
     // These outcomes belong to a connection that is no more.
     probe.release_all();
+    sleep_until(begun + Duration::from_secs(figure(60, 0))).await;
     relay.set_deaf(false);
     world.here("a04").await;
     let stale = || world.metrics.settle_stale.get() == 100;
@@ -52,6 +53,10 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     world.stop().await;
     assert!(client.is_settled("a04").await);
     assert_eq!(probe.seen(), 200, "twice, and not for ever");
+    for nth in 0..200 {
+        let is_flagged = probe.next().await.meta.get("amqp.redelivered").is_some();
+        assert_eq!(is_flagged, nth >= 100, "a second copy says so");
+    }
 }
 
 /// [amqp 21 A-13]
@@ -80,6 +85,7 @@ async fn amqp_a13_a_broker_without_memory_pauses_sinks_alone(rabbit: &Rabbit, cl
     let read = || arriving.seen() == 10 && world.metrics.prefetch_used.get() == 0;
     assert!(eventually(read, PATIENCE).await);
     assert_eq!(world.fabric.reach_of("a13-in"), Some(Reach::Here));
+    sleep(Duration::from_secs(figure(20, 0))).await;
     rabbit.ctl(&["set_vm_memory_high_watermark", "0.4"]).await;
     for settled in [first, second] {
         assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);

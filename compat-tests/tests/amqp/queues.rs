@@ -13,21 +13,19 @@ use weida_testkit::eventually;
 use crate::nodes::amqp_b01_rabbitmq_3_is_a_broker_too;
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::{ODD, Relay};
-use crate::world::{DRAIN, PATIENCE, World, broker, source};
+use crate::world::{DRAIN, PATIENCE, World, broker, figure, source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queues() {
     let rabbit = Rabbit::start_with_plugin().await;
     let client = rabbit.client().await;
     amqp_a01_every_message_arrives_and_the_queue_is_empty(&rabbit, &client).await;
-    amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(&rabbit, &client).await;
     amqp_a08_poison_is_dead_lettered_after_its_attempts(&rabbit, &client).await;
     amqp_a09_a_quorum_queue_ends_messages_by_its_own_limit(&rabbit, &client).await;
     amqp_a10_a_queue_that_goes_and_comes_back_is_read_again(&rabbit, &client).await;
     amqp_a11_a_mismatch_stops_the_route_with_both_values(&rabbit, &client).await;
     amqp_n1_what_goes_back_loses_its_place(&rabbit, &client).await;
     amqp_a16_an_ordered_route_keeps_the_order(&rabbit, &client).await;
-    amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(&rabbit, &client).await;
     amqp_17_a_key_that_is_no_text_disturbs_nobody(&rabbit, &client).await;
     amqp_b01_rabbitmq_3_is_a_broker_too(&rabbit, &client).await;
     client.close().await;
@@ -62,7 +60,10 @@ async fn amqp_a01_every_message_arrives_and_the_queue_is_empty(rabbit: &Rabbit, 
     assert_eq!(probe.seen(), COUNT as u64, "once each");
 }
 
-async fn amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(rabbit: &Rabbit, client: &Client) {
+pub(crate) async fn amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
     client.queue("a07").await;
     client.queue("a07-fast").await;
     client.put_numbers("a07", 1000).await;
@@ -120,8 +121,8 @@ async fn amqp_a08_poison_is_dead_lettered_after_its_attempts(rabbit: &Rabbit, cl
     client.put("a08", "no").await;
     assert_eq!(client.take("a08-dead").await.data, b"no");
     probe.answer(Outcome::Receipt);
-    client.put("a08", "good").await;
-    assert!(eventually(|| probe.seen() == 5, PATIENCE).await);
+    client.put_numbers("a08", 999).await;
+    assert!(eventually(|| probe.seen() == 4 + 999, PATIENCE).await);
     world.stop().await;
     assert!(client.is_settled("a08").await);
 }
@@ -147,6 +148,7 @@ async fn amqp_a09_a_quorum_queue_ends_messages_by_its_own_limit(rabbit: &Rabbit,
     client.put("a09", "bad").await;
     assert_eq!(client.take("a09-dead").await.data, b"bad");
     assert_eq!(probe.seen(), 4, "the first delivery and three more");
+    assert_eq!(world.metrics.nacked.get(), 4);
     world.stop().await;
 }
 
@@ -221,23 +223,35 @@ async fn amqp_n1_what_goes_back_loses_its_place(rabbit: &Rabbit, client: &Client
 
 /// [amqp 21 A-16]
 async fn amqp_a16_an_ordered_route_keeps_the_order(rabbit: &Rabbit, client: &Client) {
-    const COUNT: usize = 2000;
+    let count = figure(10_000, 2000);
     client.queue("a16").await;
-    client.put_numbers("a16", COUNT).await;
+    client.put_numbers("a16", count).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("a16", Outcome::Receipt);
+    let back = count / 2;
+    for _ in 0..back {
+        probe.then(Outcome::Receipt);
+    }
+    probe.then(Outcome::Indeterminate);
     let mut ordered = source("a16");
     ordered.in_order = true;
     let world = World::start(broker(&rabbit.url()), fabric, vec![ordered], Vec::new()).await;
-    for number in 0..COUNT {
-        let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
-        assert_eq!(*arrived.payload, *number.to_string().as_bytes());
+    let mut order = Vec::new();
+    for _ in 0..=count {
+        order.push(timeout(PATIENCE, probe.next()).await.unwrap().payload);
     }
+    let again = order.iter().rposition(|it| *it == back.to_string());
+    order.remove(again.unwrap());
+    assert!(order.into_iter().eq((0..count).map(|it| it.to_string())));
+    assert_eq!(world.metrics.nacked.get(), 1);
     world.stop().await;
 }
 
-/// [amqp 21 A-17] [amqp 20.13]
-async fn amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(rabbit: &Rabbit, client: &Client) {
+/// [amqp 21 A-17]
+pub(crate) async fn amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
     client.queue("a17").await;
     client.put_numbers("a17", 500).await;
     let fabric = MemoryFabric::new();
@@ -251,7 +265,7 @@ async fn amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(rabbit: &Rabbit,
     let begun = Instant::now();
     world.stop().await;
     let took = begun.elapsed();
-    assert!(took < DRAIN + Duration::from_secs(3), "{took:?}");
+    assert!(took < DRAIN + Duration::from_secs(figure(1, 3)), "{took:?}");
     assert_eq!(
         client.ready("a17").await,
         300,

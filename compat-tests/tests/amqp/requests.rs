@@ -16,7 +16,7 @@ use weida_testkit::eventually;
 
 use crate::complaints;
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, World, broker, envelope, route};
+use crate::world::{PATIENCE, World, broker, envelope, figure, route};
 
 const DIRECT: &str = "amq.rabbitmq.reply-to";
 
@@ -91,7 +91,7 @@ async fn amqp_a12_weida_asks_and_the_right_answer_comes_back(rabbit: &Rabbit, cl
     let request = envelope("ask", "nobody", "?");
     let outcome = asking.request(request, deadline).await.unwrap().await;
     assert_eq!(outcome, Outcome::Dropped(DropCause::NoSubscriber));
-    assert!(begun.elapsed() < Duration::from_secs(2));
+    assert!(begun.elapsed() < Duration::from_millis(figure(100, 2000)));
     world.stop().await;
 }
 

@@ -24,6 +24,11 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// What a stop may take to finish what is on its way.
 pub(crate) const DRAIN: Duration = Duration::from_secs(5);
 
+/// The figure of the acceptance list in the long tier, and an abridged one otherwise.
+pub(crate) fn figure<T>(whole: T, abridged: T) -> T {
+    std::env::var_os("WEIDA_LONG").map_or(abridged, |_| whole)
+}
+
 pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
     pub(crate) metrics: Arc<BrokerMetrics>,

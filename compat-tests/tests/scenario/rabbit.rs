@@ -8,6 +8,7 @@
 mod broker;
 mod joined;
 mod kills;
+mod slow;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -143,9 +144,12 @@ async fn amqp_joined_4_amqp_joined_18_amqp_joined_20_amqp_joined_23_amqp_joined_
     scenario_24_poison_goes_where_the_queue_says(&world, &client).await;
     let queues = joined::Queues(world.rabbit.port, &client);
     crate::beside::scenario_24_poison_is_kept_and_replayed(&queues).await;
+    joined::scenario_20_what_the_broker_denies_concerns_one_route(&world, &client).await;
+    slow::amqp_a07_a_slow_path_costs_no_memory(&world, &client).await;
     let gateway = world.gateway("").await;
     scenario_20_a_refusal_is_the_protocols_own_and_written_down(&world).await;
     joined::s8_32_the_proved_peer_is_named_to_the_broker(&gateway, &client).await;
+    joined::gateway_4_an_operator_has_the_broker_dialled_anew(&world, &gateway, &client).await;
     scenario_4_a_broker_that_hangs_is_no_running_one(&mut world, &gateway, &client).await;
 }
 

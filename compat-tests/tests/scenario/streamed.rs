@@ -3,11 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use weida::{
     Acknowledgement, Cursors, Identity, IncomingTransfer, OutgoingTransfer, Pusher, Runtime,
     RuntimeConfig, TransferMeta,
 };
+use weida_bridge::body::PACE_TIME;
 use weida_testkit::{Process, Signal, eventually_some};
 
 use crate::killed::pusher;
@@ -69,13 +70,14 @@ protocol = "amqp10"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 max_sessions = 8
+amqp.idle_timeout = "2m"
 max_message_bytes = "{most}MiB"
 [[route]]
 name = "up"
 from = {{ listen = "amqp", address = "up", credit = 1 }}
 to = {{ weida = "weida://{key}@{peer}/up", pattern = "push" }}
 ack_on = "accepted"
-attempt_timeout = "30s"
+attempt_timeout = "2m"
 max_message_bytes = "{most}MiB"
 {up}
 [[route]]
@@ -271,6 +273,30 @@ async fn a_delivery_that_breaks_off_is_none_and_holds_up_nobody() {
     proton.write_stdin(b"\n").unwrap();
     said(proton, &["half", "released"]).await;
     world.counted(2.0, 4.0).await;
+}
+
+/// The peer has no short message, the sender has its own back, and the link goes on.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_whose_peer_has_no_room_is_reset() {
+    let world = World::start("").await;
+    let begun = Instant::now();
+    let proton = world.proton("send", &["64", "2"]).await;
+    let mut unread = world.pulled().await;
+    assert!(
+        proton
+            .line("released", PACE_TIME + PATIENCE)
+            .await
+            .is_some(),
+        "{:?}",
+        proton.stdout()
+    );
+    assert!(begun.elapsed() >= PACE_TIME);
+    assert_eq!(read(&mut unread).await, None);
+    take(world.pulled().await, 2).await;
+    said(proton, &["released", "accepted"]).await;
+    let expired = r#"weida_gateway_route_dropped_total{route="up",cause="expired"}"#;
+    world.gateway.metric_reaches(expired, 1.0).await;
+    world.counted(1.0, 1.0).await;
 }
 
 /// A reader that stands still makes the pusher wait.

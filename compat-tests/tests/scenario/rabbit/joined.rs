@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use lapin::types::AMQPValue;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
 use tokio::time::sleep;
 use weida_testkit::{TcpRelay, eventually};
 
@@ -88,6 +90,59 @@ pub(super) async fn s8_32_the_proved_peer_is_named_to_the_broker(
     let headers = properties.headers().clone().unwrap();
     assert_eq!(headers.inner().get("x-weida-peer"), Some(&proved));
     assert_eq!(*properties.user_id(), None);
+}
+
+/// Nobody may make a queue below `amq.`: a 403 that needs no second login. Operators read it in the broker's words.
+pub(super) async fn scenario_20_what_the_broker_denies_concerns_one_route(
+    world: &World,
+    client: &Client,
+) {
+    client.queue("allowed").await;
+    client.queue("passed").await;
+    let routes = r#"
+[[route]]
+name = "denied"
+from = { broker = "rabbit", queue = "amq.denied", topology = "declare" }
+to = { broker = "rabbit", exchange = "", routing_key = "passed" }
+[[route]]
+name = "allowed"
+from = { broker = "rabbit", queue = "allowed" }
+to = { broker = "rabbit", exchange = "", routing_key = "passed" }"#;
+    let gateway = beside(world, routes).await;
+    let broken = r#"weida_gateway_route_state{route="denied",state="broken"}"#;
+    gateway.metric_reaches(broken, 1.0).await;
+    assert!(
+        gateway
+            .process
+            .line("403: ACCESS_REFUSED", PATIENCE)
+            .await
+            .is_some()
+    );
+    client.put("allowed", "1").await;
+    assert_eq!(client.take("passed").await.data, b"1");
+}
+
+/// Both connections are new ones, and both are used.
+pub(super) async fn gateway_4_an_operator_has_the_broker_dialled_anew(
+    world: &World,
+    gateway: &Gateway,
+    client: &Client,
+) {
+    let connects = r#"weida_gateway_broker_connects_total{broker="rabbit"}"#;
+    let before = gateway.metric(connects).await.unwrap();
+    let mut admin = UnixStream::connect(world.folder.join("data/admin.sock"))
+        .await
+        .unwrap();
+    let request = b"POST /api/v1/brokers/rabbit:reconnect HTTP/1.0\r\nhost: x\r\n\r\n";
+    admin.write_all(request).await.unwrap();
+    let mut answer = String::new();
+    admin.read_to_string(&mut answer).await.unwrap();
+    assert_eq!(answer.split(' ').nth(1), Some("200"), "{answer}");
+    gateway.metric_reaches(connects, before + 2.0).await;
+    client.put("in", "6").await;
+    assert!(eventually(|| world.peer.seen().contains_key(&6), PATIENCE).await);
+    proved_push(gateway).await;
+    client.take("down").await;
 }
 
 /// Each dial is reset in its handshake. Many brokers share the ten thousand, which would take minutes for one. [amqp 20.8]
