@@ -41,7 +41,7 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     let away = || matches!(world.fabric.reach_of("a04"), Some(Reach::Away(_)));
     assert!(eventually(away, PATIENCE).await);
     let noticed = begun.elapsed();
-    assert!(noticed < Duration::from_secs(figure(25, 6)), "{noticed:?}");
+    assert!(noticed < Duration::from_secs(figure(22, 6)), "{noticed:?}");
     // These outcomes belong to a connection that is no more.
     probe.release_all();
     sleep_until(begun + Duration::from_secs(figure(60, 0))).await;

@@ -15,6 +15,7 @@ use lapin::types::FieldTable;
 use lapin::{ErrorKind, Event, ExchangeKind};
 
 use super::convert::{from_properties, short, table, to_properties};
+use super::pulse::Pulse;
 use super::returns::Returns;
 use crate::amqp091::topology::{Binding, Bound, Exchange, Queue};
 use crate::amqp091::value::{Properties, Received, Table};
@@ -71,11 +72,16 @@ fn failed(error: lapin::Error) -> Fault {
 pub(crate) struct Connection {
     inner: lapin::Connection,
     returns: Returns,
+    pulse: Pulse,
 }
 
 impl Connection {
-    pub(super) const fn new(inner: lapin::Connection, returns: Returns) -> Self {
-        Self { inner, returns }
+    pub(super) const fn new(inner: lapin::Connection, returns: Returns, pulse: Pulse) -> Self {
+        Self {
+            inner,
+            returns,
+            pulse,
+        }
     }
 
     /// Opens a channel.
@@ -90,6 +96,7 @@ impl Connection {
         Events {
             stream: Box::pin(self.inner.events_listener()),
             status: self.inner.status().clone(),
+            pulse: self.pulse.clone(),
         }
     }
 
@@ -115,6 +122,7 @@ pub(crate) enum Change {
 pub(crate) struct Events {
     stream: Pin<Box<dyn Stream<Item = Event> + Send>>,
     status: lapin::ConnectionStatus,
+    pulse: Pulse,
 }
 
 impl Events {
@@ -128,7 +136,12 @@ impl Events {
             if !self.status.connected() {
                 return Change::Ended(self.last_words());
             }
-            match self.stream.next().await {
+            let event = tokio::select! {
+                biased;
+                event = self.stream.next() => event,
+                () = self.pulse.stopped() => None,
+            };
+            match event {
                 Some(Event::ConnectionBlocked(reason)) => return Change::Blocked(reason.into()),
                 Some(Event::ConnectionUnblocked) => return Change::Unblocked,
                 Some(Event::Error(error)) if !self.status.connected() => {

@@ -5,6 +5,7 @@
 //! | `open` | an address to an open connection |
 //! | `dial` | TCP and TLS |
 //! | `sieve` | bytes of a broker that the library would end the connection over |
+//! | `pulse` | when the broker was last heard |
 //! | `returns` | published messages that came back |
 //! | `connection` | connections, channels, consumers, confirmations |
 //! | `convert` | values and properties, both ways |
@@ -13,6 +14,7 @@ mod connection;
 mod convert;
 mod dial;
 mod open;
+mod pulse;
 mod returns;
 mod sieve;
 

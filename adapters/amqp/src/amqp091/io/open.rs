@@ -22,6 +22,7 @@ use zeroize::Zeroizing;
 
 use super::connection::{Connection, Fault, fault};
 use super::dial::{self, dial};
+use super::pulse::Pulse;
 use super::returns::Returns;
 use super::sieve::Sieved;
 use crate::amqp091::addr::BrokerAddr;
@@ -111,7 +112,8 @@ async fn handshake(
         .with_auth_provider(login);
     let kit = RuntimeParts::new(Tokio::current(), Streams(Tokio::current()));
     let returns = Returns::default();
-    let stream = Sieved::new(stream, broker.frame_max, returns.clone()).compat();
+    let pulse = Pulse::new(broker.heartbeat);
+    let stream = Sieved::new(stream, broker.frame_max, returns.clone(), pulse.clone()).compat();
     let stream = Mutex::new(Some(stream));
     // Called once: the library dials again only where it is told to.
     let connect = async move |_: AMQPUri, _: Runtime<_>| {
@@ -123,7 +125,7 @@ async fn handshake(
     };
     lapin::Connection::connector(uri, Runtime::new(kit), connect, properties)
         .await
-        .map(|inner| Connection::new(inner, returns))
+        .map(|inner| Connection::new(inner, returns, pulse))
         .map_err(|error| match error.kind() {
             ErrorKind::ProtocolError(_) => OpenError::Refused(fault(&error)),
             ErrorKind::IOError(error) => {

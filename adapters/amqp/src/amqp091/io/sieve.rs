@@ -18,6 +18,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
+use super::pulse::Pulse;
 use super::returns::Returns;
 use crate::amqp091::value::NO_TEXT;
 
@@ -37,13 +38,15 @@ const MAX_DEPTH: usize = 8;
 pub(super) struct Sieved<S> {
     inner: S,
     sieve: Sieve,
+    pulse: Pulse,
 }
 
 impl<S> Sieved<S> {
-    pub(super) fn new(inner: S, max_frame: u32, returns: Returns) -> Self {
+    pub(super) fn new(inner: S, max_frame: u32, returns: Returns, pulse: Pulse) -> Self {
         let max_frame = usize::try_from(max_frame).unwrap_or(usize::MAX);
         Self {
             inner,
+            pulse,
             sieve: Sieve {
                 held: BytesMut::new(),
                 ready: 0,
@@ -61,7 +64,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Sieved<S> {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { inner, sieve } = self.get_mut();
+        let Self {
+            inner,
+            sieve,
+            pulse,
+        } = self.get_mut();
         loop {
             if sieve.ready > 0 || out.remaining() == 0 {
                 let size = sieve.ready.min(out.remaining());
@@ -74,14 +81,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for Sieved<S> {
                 // The greatest part of all bytes: payloads, without a copy of ours.
                 let most = sieve.passing.min(out.remaining());
                 let mut part = ReadBuf::new(out.initialize_unfilled_to(most));
-                ready!(Pin::new(&mut *inner).poll_read(cx, &mut part))?;
+                ready!(pulse.read(Pin::new(&mut *inner).poll_read(cx, &mut part), cx))?;
                 let size = part.filled().len();
                 out.advance(size);
                 sieve.passing -= size;
                 return Poll::Ready(Ok(()));
             }
             sieve.held.reserve(CHUNK);
-            if ready!(poll_read_buf(Pin::new(&mut *inner), cx, &mut sieve.held))? == 0 {
+            let read = poll_read_buf(Pin::new(&mut *inner), cx, &mut sieve.held);
+            if ready!(pulse.read(read, cx))? == 0 {
                 // What is left of a frame that will never be whole; the library says what it thinks of it.
                 sieve.ready = sieve.held.len();
                 if sieve.ready == 0 {
@@ -350,6 +358,10 @@ mod tests {
 
     use super::*;
 
+    fn pulse() -> Pulse {
+        Pulse::new(std::time::Duration::from_secs(10))
+    }
+
     fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![kind, 0, 1];
         frame.extend(u32::try_from(payload.len()).unwrap().to_be_bytes());
@@ -394,7 +406,7 @@ mod tests {
 
     async fn sieved(input: &[u8], max_frame: u32) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut stream = Sieved::new(input, max_frame, Returns::default());
+        let mut stream = Sieved::new(input, max_frame, Returns::default(), pulse());
         stream.read_to_end(&mut out).await.unwrap();
         out
     }
@@ -426,7 +438,7 @@ mod tests {
         ]
         .concat();
         let returns = Returns::default();
-        let mut stream = Sieved::new(&*wire, 4096, returns.clone());
+        let mut stream = Sieved::new(&*wire, 4096, returns.clone(), pulse());
         stream.read_u8().await.unwrap();
         assert!(returns.take(1, "us.new", "id-1"));
         assert!(!returns.take(1, "us.new", "id-2"), "a delivery");
@@ -461,7 +473,7 @@ mod tests {
             let (out, length) = runtime.block_on(async {
                 let mut builder = Vec::new();
                 let trickle = Trickle { rest: &clean, chunk };
-                let mut stream = Sieved::new(trickle, 4096, Returns::default());
+                let mut stream = Sieved::new(trickle, 4096, Returns::default(), pulse());
                 stream.read_to_end(&mut builder).await.unwrap();
                 (builder, sieved(&noisy, 4096).await.len())
             });
