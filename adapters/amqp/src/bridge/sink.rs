@@ -6,13 +6,14 @@
 mod sent;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::{
@@ -41,7 +42,7 @@ pub(crate) struct Sink {
     user_id: Option<Box<str>>,
     /// Whether a confirmed persistent message is on stable storage.
     stores: bool,
-    unconfirmed: BTreeMap<u64, Sent>,
+    unconfirmed: BTreeMap<u64, Box<Sent>>,
     next: u64,
     /// The broker closed a channel over one of several messages: they go one by one until the guilty one is found.
     one_by_one: bool,
@@ -173,6 +174,9 @@ impl Sink {
         self.metrics.republished.add(again.len() as u64);
         let mut stopping = None;
         let mut reach = None;
+        let mut stopped = pin!(stop.cancelled());
+        // Put off with every confirmation, which costs less than another timer.
+        let mut timer = pin!(sleep(Backoff::CAP));
         loop {
             let blocked = self.state.borrow_and_update().blocked;
             let now_reach = match blocked {
@@ -197,7 +201,8 @@ impl Sink {
                 return Ok(());
             }
             let room = again.is_empty() && self.has_room(answers.as_ref());
-            let oldest = self.unconfirmed.values().map(|it| it.since).min();
+            // They leave in the order of their numbers, also when they leave again.
+            let oldest = self.unconfirmed.values().next().map(|it| it.since);
             let late = oldest.map(|since| since + self.config.attempt_timeout);
             let due = answers.as_mut().and_then(|it| it.pending.next_due());
             let due = [late.filter(|_| !blocked), due, stopping]
@@ -205,9 +210,10 @@ impl Sink {
                 .flatten()
                 .min()
                 .unwrap_or_else(|| Instant::now() + Backoff::CAP);
+            timer.as_mut().reset(due);
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if stopping.is_none() => {
+                () = &mut stopped, if stopping.is_none() => {
                     stopping = Some(Instant::now() + drain);
                     self.deliveries.close();
                 }
@@ -241,7 +247,7 @@ impl Sink {
                         None => stopping = Some(Instant::now() + drain),
                     }
                 }
-                () = sleep_until(due) => {
+                () = &mut timer => {
                     let now = Instant::now();
                     if let Some(answers) = answers {
                         answers.pending.check_time(now);
@@ -329,7 +335,7 @@ impl Sink {
             tried: false,
             is_here: false,
         };
-        self.unconfirmed.insert(id, sent);
+        self.unconfirmed.insert(id, Box::new(sent));
         self.metrics.in_flight.add(1);
         Some(id)
     }
