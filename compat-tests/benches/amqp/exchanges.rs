@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
 use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
+use lapin::types::{AMQPValue, FieldTable};
 use tokio::task::JoinSet;
 use weida_testkit::load::Length;
 
 use super::ends::{self, Broker, PAYLOAD_BYTES, WINDOW};
 use super::gateway::Gateway;
-use super::publisher::publish;
+use super::publisher::{self, publish};
 use super::{client, harness, peers};
 
 /// For MQTT clients; the broker's own listener makes it `plant.7.temp`.
@@ -69,6 +70,37 @@ pub(crate) async fn published(broker: &Broker, length: Length) -> Result<f64, St
         }
     });
     ends::growth(&counted.receiver.arrived, length).await
+}
+
+/// What the gateway publishes for an MQTT client, with its id, its mark and that client's window, but without MQTT and without a route.
+pub(crate) async fn as_a_gateway(broker: &Broker, length: Length) -> Result<f64, String> {
+    let counted = broker.counted(ITS_KEY).await;
+    let (client, body) = (broker.rabbit.client().await, payload());
+    let options = BasicPublishOptions {
+        mandatory: true,
+        ..BasicPublishOptions::default()
+    };
+    let mut mark = FieldTable::default();
+    mark.insert(
+        "x-weida-via".into(),
+        AMQPValue::LongString("0123456789abcdef".into()),
+    );
+    let publishes = stream::iter(0_u64..).map(|number| {
+        let properties = BasicProperties::default()
+            .with_delivery_mode(2)
+            .with_message_id(format!("{number:032x}").into())
+            .with_headers(mark.clone());
+        let (exchange, key) = ("amq.topic".into(), ITS_KEY.into());
+        let sent = client
+            .channel
+            .basic_publish(exchange, key, options, &body, properties);
+        async { sent.await.unwrap().await.unwrap().is_ack() }
+    });
+    let confirms = publishes.buffer_unordered(publisher::WINDOW as usize);
+    tokio::select! {
+        rate = ends::growth(&counted.receiver.arrived, length) => rate,
+        _ = confirms.all(std::future::ready) => Err("a message was refused".to_owned()),
+    }
 }
 
 /// From an MQTT client of the gateway into a queue, acknowledged when the broker has confirmed it.

@@ -11,6 +11,8 @@ use fe2o3_amqp::types::primitives::Binary;
 use fe2o3_amqp::{Connection, Sender, Session};
 use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use weida_testkit::FreePort;
 use weida_testkit::load::Length;
@@ -32,6 +34,11 @@ pub(crate) enum Library {
 
 /// A gateway that pushes to `url` what clients send to its address `bench`, and where it listens for them.
 pub(crate) async fn listening(url: &str, largest: &str) -> (Gateway, SocketAddr) {
+    let onward = format!("to = {{ weida = \"{url}\", pattern = \"push\" }}\nin_flight = {WINDOW}");
+    routed(&onward, largest).await
+}
+
+async fn routed(onward: &str, largest: &str) -> (Gateway, SocketAddr) {
     let at = FreePort::take().unwrap().release().unwrap();
     let more = format!(
         r#"
@@ -50,8 +57,7 @@ publish = ["bench"]
 [[route]]
 name = "bench"
 from = {{ listen = "amqp", address = "bench", credit = {WINDOW} }}
-to = {{ weida = "{url}", pattern = "push" }}
-in_flight = {WINDOW}
+{onward}
 max_message_bytes = "{largest}""#
     );
     (Gateway::start(&more).await, at)
@@ -67,6 +73,14 @@ pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64
     drop(gateway);
     runtime.shutdown().await;
     rate
+}
+
+/// To the gateway's listener and on to a path without subscribers: the most that this client can do.
+pub(crate) async fn into_nothing(library: Library, window: Duration) -> Result<f64, String> {
+    let onward = r#"to = { weida = "/bench", pattern = "publish" }
+delivery = "at-most-once""#;
+    let (_gateway, at) = routed(onward, "1MiB").await;
+    flood(library, at.port(), "bench", window).await
 }
 
 /// To the broker's plugin and on to a queue with a consumer.
@@ -91,13 +105,23 @@ async fn flood(
     match library {
         Library::Proton => proton(&format!("127.0.0.1:{port}"), address, window).await,
         Library::Fe2o3 => {
-            let accepted = Arrived::default();
-            tokio::select! {
-                rate = ends::growth(&accepted, Length::Time(window)) => rate,
-                refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal),
-            }
+            let address = address.to_owned();
+            let client = spawn_blocking(move || fe2o3_alone(port, &address, window));
+            client.await.unwrap()
         }
     }
+}
+
+/// On one thread, as proton's client is: a message passes three tasks of this library, and would wake a thread for each.
+fn fe2o3_alone(port: u16, address: &str, window: Duration) -> Result<f64, String> {
+    let accepted = Arrived::default();
+    let reactor = Builder::new_current_thread().enable_all().build().unwrap();
+    reactor.block_on(async {
+        tokio::select! {
+            rate = ends::growth(&accepted, Length::Time(window)) => rate,
+            refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal),
+        }
+    })
 }
 
 /// Sends what proton's client does, until a message is not accepted.

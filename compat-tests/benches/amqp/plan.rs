@@ -1,6 +1,6 @@
 //! The cases and what each must reach.
 
-use weida_compat_tests::figures::{Aim, Better};
+use weida_compat_tests::figures::{Aim, Better, Third};
 
 use super::ends::Broker;
 use super::flood::Library;
@@ -32,7 +32,11 @@ const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) ->
         unit: "messages/s",
         better: Better::Higher,
         peer,
-        third: None,
+        third: match work {
+            Work::MqttToQueue => Some(Third::limit("the same messages from lapin alone")),
+            Work::FromClient(_) => Some(Third::limit("our listener with nothing behind it")),
+            _ => None,
+        },
         aim: Aim {
             ratio: Some(ratio),
             of_third: None,
@@ -89,6 +93,8 @@ pub(crate) async fn run(
 ) -> Result<Option<f64>, String> {
     let length = options.length();
     match (work, contender) {
+        (Work::MqttToQueue, Contender::Third) => exchanges::as_a_gateway(broker, length).await,
+        (Work::FromClient(by), Contender::Third) => flood::into_nothing(by, options.window).await,
         (_, Contender::Third) => return Ok(None),
         (Work::QueueToWeida, Contender::Ours) => queues::into_weida(broker, length).await,
         (Work::QueueToWeida, Contender::Peer) => queues::consumed(broker, length).await,

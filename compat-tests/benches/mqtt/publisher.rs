@@ -15,7 +15,7 @@ pub(crate) const PAYLOAD_BYTES: usize = 64;
 /// Messages on their way to each subscriber at most, below every drop bound of every broker.
 const ON_THE_WAY: u64 = 512;
 /// Unacknowledged QoS 1 messages at most.
-const WINDOW: u64 = 100;
+pub(crate) const WINDOW: u64 = 100;
 /// Messages before anything is measured.
 pub(crate) const WARM_UP: u64 = 2000;
 const PUBACK: u8 = 4;
