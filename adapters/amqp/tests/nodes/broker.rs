@@ -39,7 +39,6 @@ impl Broker {
     pub(crate) async fn accept_with(&self, code: SaslCode) -> Peer {
         let terms = Terms {
             mechanisms: vec!["ANONYMOUS".into(), "PLAIN".into()],
-            channel_max: 63,
             ..Terms::default()
         };
         let mut peer = Peer {
@@ -111,11 +110,6 @@ impl Peer {
     }
 
     pub(crate) async fn accept(&mut self, link: LinkId, attach: &Attach) {
-        self.accept_with(link, attach, 10).await;
-    }
-
-    /// With this credit, where the client sends.
-    pub(crate) async fn accept_with(&mut self, link: LinkId, attach: &Attach, credit: u32) {
         let source = attach.source.clone().unwrap_or_default();
         let address = match source.dynamic {
             true => Some("made/for-answers".into()),
@@ -127,7 +121,7 @@ impl Peer {
                 source: Some(Source { address, ..source }),
                 target: Some(attach.target.clone().unwrap_or_else(|| Target::node(None))),
                 max_message_bytes: 1 << 20,
-                credit,
+                credit: 10,
                 unsettled_only: false,
             },
         );

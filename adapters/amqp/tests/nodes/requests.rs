@@ -6,10 +6,10 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
-use weida_amqp::amqp10::state::Event;
+use weida_amqp::amqp10::state::{Event, LinkId};
 use weida_bridge::{DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Reply};
 
-use crate::broker::{Broker, message, payload};
+use crate::broker::{Broker, Peer, message, payload};
 use crate::world::{PATIENCE, World, sink, source};
 use crate::writing::envelope;
 
@@ -138,77 +138,66 @@ async fn amqp_7_a_made_up_address_costs_only_its_own_answer() {
     world.stop().await;
 }
 
-/// Asks for answers at these addresses, which grant no credit, and then at one that does. Returns when that has its answer, with the number
-/// of those that were given up by then.
-async fn ask_behind(
-    deaf: Vec<String>,
-    delivery: DeliveryClass,
-    credit: u16,
-    answer_bytes: usize,
-) -> u64 {
+const QUESTIONS: usize = 10;
+
+/// Asks as often as it may, with another address for each answer.
+async fn ask(peer: &mut Peer, link: LinkId, asked: &mut usize) {
+    while *asked < QUESTIONS && peer.machine.credit(link) > 0 {
+        let mut question = message("price", "?");
+        question.properties.reply_to = Some(format!("requester-{asked}").into());
+        peer.send(link, &question).await;
+        *asked += 1;
+    }
+}
+
+/// A request that may be lost is settled before its answer is there. Who asks and does not listen fills no memory with answers all the
+/// same: the next requests wait at the broker. [amqp 9]
+#[tokio::test]
+async fn amqp_9_amqp_n23_answers_that_nobody_takes_hold_up_the_next_requests() {
     let fabric = MemoryFabric::new();
-    let answer = Reply {
-        payload: vec![0; answer_bytes].into(),
-        ..Reply::default()
-    };
-    let _probe = fabric.add_ingress("in", Outcome::Reply(Box::new(answer)));
+    let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
     let broker = Broker::start().await;
     let mut config = NodeSource {
-        credit,
+        credit: 2,
         ..source(Pattern::Request)
     };
-    config.route.delivery = delivery;
-    // No answer is given up for its age.
-    config.route.timeout = Some(PATIENCE * 10);
+    config.route.delivery = DeliveryClass::AtMostOnce;
     let world = World::start(fabric, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let mut addresses = deaf.into_iter().chain(["honest".to_owned()]);
-    let answered = async {
-        loop {
-            while peer.machine.credit(link) > 0
-                && let Some(address) = addresses.next()
-            {
-                let mut question = message("price", "?");
-                question.properties.reply_to = Some(address.into());
-                peer.send(link, &question).await;
-            }
-            match peer.event().await {
-                Event::Attached(back, attach) => {
-                    let listens = attach.target.as_ref().unwrap().address() == Some("honest");
-                    peer.accept_with(back, &attach, listens.into()).await;
-                }
-                Event::Delivered(..) => break,
-                _ => {}
+    let (mut asked, mut back) = (0, Vec::new());
+    // Each answer needs a link, and none is answered.
+    let fifth = async {
+        while back.len() < 5 {
+            ask(&mut peer, link, &mut asked).await;
+            if let Event::Attached(link, attach) = peer.event().await {
+                back.push((link, attach));
             }
         }
     };
-    timeout(PATIENCE, answered).await.expect("an answer");
-    let given_up = world.metrics.reply_undeliverable.get();
+    let fifth = timeout(Duration::from_millis(300), fifth).await;
+    assert!(fifth.is_err(), "more answers than there is room for");
+    assert!((1..=4).contains(&probe.seen()), "{}", probe.seen());
+    // They listen after all.
+    let mut answered = 0;
+    while answered < QUESTIONS {
+        for (link, attach) in std::mem::take(&mut back) {
+            peer.accept(link, &attach).await;
+        }
+        ask(&mut peer, link, &mut asked).await;
+        match peer.event().await {
+            Event::Attached(link, attach) => back.push((link, attach)),
+            Event::Delivered(link, delivery) => {
+                peer.settle(link, &delivery, DeliveryState::Accepted).await;
+                answered += 1;
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(probe.seen(), 10);
+    assert_eq!(world.metrics.reply_undeliverable.get(), 0);
     drop(peer);
     world.stop().await;
-    given_up
-}
-
-/// Neither one with many more requests than the route has credit, nor more of them than there are links. [amqp 9]
-#[tokio::test]
-async fn amqp_9_requesters_that_take_no_answers_hold_up_nobody() {
-    for delivery in [DeliveryClass::AtMostOnce, DeliveryClass::AtLeastOnce] {
-        let one = vec!["deaf".to_owned(); 100];
-        assert_eq!(ask_behind(one, delivery, 2, 1).await, 0);
-        let many = (0..40).map(|nth| format!("deaf-{nth}")).collect();
-        assert_eq!(ask_behind(many, delivery, 32, 1).await, 0);
-    }
-}
-
-/// Who asks and does not listen fills no memory: 1024 answers wait, or 8 MiB of them. [amqp 14: N23]
-#[tokio::test]
-async fn amqp_n23_answers_that_nobody_takes_give_way() {
-    for (room, answer_bytes) in [(1024, 1), (16, 512 << 10)] {
-        let deaf = vec!["deaf".to_owned(); room + 10];
-        let given_up = ask_behind(deaf, DeliveryClass::AtMostOnce, 16, answer_bytes).await;
-        assert!((10..=12).contains(&given_up), "{given_up}");
-    }
 }
 
 #[tokio::test]

@@ -84,10 +84,9 @@ pub(super) struct Reading<'a> {
 impl<'a> Reading<'a> {
     pub(super) fn new(reader: &'a mut NodeReader, link: LinkId) -> Self {
         let config = &reader.config;
-        let within = config.route.timeout.unwrap_or(ANSWER_WITHIN);
         Self {
             window: Window::new(config.max_hold, config.max_attempts),
-            replies: Replies::new(&reader.link_name, within),
+            replies: Replies::new(&reader.link_name),
             link,
             flights: FuturesUnordered::new(),
             unsettled: BTreeMap::new(),
@@ -115,25 +114,26 @@ impl<'a> Reading<'a> {
             let expired = self.window.check_time(&mut self.reader.attempts, now);
             self.reader.metrics.hold_expired.add(expired);
             self.replies.check_time(now);
-            self.replies.advance(wire, now);
-            let undeliverable = self.replies.take_undeliverable();
-            self.reader.metrics.reply_undeliverable.add(undeliverable);
-            while let Some(tag) = self.replies.next_done() {
-                // A requester that is gone is its own affair, and no reason to ask again.
+            self.replies.advance(wire);
+            while let Some((tag, heard)) = self.replies.ended() {
+                let undeliverable = &self.reader.metrics.reply_undeliverable;
+                undeliverable.add(u64::from(!heard));
+                // The requester is gone: its own affair, and no reason to ask again.
                 let attempts = &mut self.reader.attempts;
                 self.window.landed(tag, Verdict::Done, attempts, now);
             }
             self.settle(wire);
             self.count();
-            if stopping.is_some() && !self.is_busy() && self.replies.len() == 0 {
+            if stopping.is_some() && !self.is_busy() {
                 return Ok(Served::Stopped);
             }
-            let due = [self.window.next_deadline(), self.replies.next_deadline(now)];
+            let due = [self.window.next_deadline(), self.replies.next_deadline()];
             let due = due.into_iter().flatten().min();
             let due = due.unwrap_or_else(|| now + Backoff::CAP);
-            // Attempts that were given up still end some time; they are not more than as many again.
-            let room = self.flights.len() < 2 * most && !self.replies.is_full();
-            let room = room && !(in_order && self.is_busy());
+            // Attempts that were given up still end some time, and answers wait for requesters whose messages are settled already; all
+            // together they are not more than as many again.
+            let trying = self.flights.len() + self.replies.len();
+            let room = trying < 2 * most && !(in_order && self.is_busy());
             let may_call = self.window.has_next() && room && stopping.is_none();
             tokio::select! {
                 biased;
@@ -172,7 +172,7 @@ impl<'a> Reading<'a> {
     /// Whether something is on its way that has to be settled, or that may only be tried once.
     fn is_busy(&self) -> bool {
         let trying = self.reader.at_most_once() && !self.flights.is_empty();
-        self.window.flying() > 0 || trying || self.replies.are_awaited()
+        self.window.flying() > 0 || trying || self.replies.len() > 0
     }
 
     /// Wants no more messages, and gives back what was not tried.
@@ -204,7 +204,7 @@ impl<'a> Reading<'a> {
                 }
             }
             Event::Detached(link) if link == self.link => return Err(wire.detached()),
-            event => self.replies.on_event(&event, wire, Instant::now()),
+            event => self.replies.on_event(&event, wire),
         }
         Ok(())
     }
@@ -288,7 +288,9 @@ impl<'a> Reading<'a> {
             };
             let mut encoded = BytesMut::new();
             message.encode(&mut encoded);
-            self.replies.push(tag, address, encoded.freeze(), now);
+            let within = reader.config.route.timeout.unwrap_or(ANSWER_WITHIN);
+            let until = now + within;
+            self.replies.push(tag, address, encoded.freeze(), until);
             return false;
         }
         let verdict = match &result {
@@ -420,7 +422,6 @@ impl<'a> Reading<'a> {
         let metrics = &self.reader.metrics;
         metrics.prefetch_used.sub(self.counted);
         metrics.settle_stale.add(self.window.flying() as u64);
-        metrics.reply_undeliverable.add(self.replies.len() as u64);
         self.counted = 0;
     }
 }
