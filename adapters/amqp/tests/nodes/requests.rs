@@ -138,6 +138,50 @@ async fn amqp_7_a_made_up_address_costs_only_its_own_answer() {
     world.stop().await;
 }
 
+/// The scripted broker has 32 channels, and each address needs one. Neither those that were answered keep theirs, nor those whose link
+/// the broker never speaks of.
+#[tokio::test]
+async fn amqp_7_more_requesters_than_channels_get_their_answers() {
+    const REQUESTERS: usize = 40;
+    for ignored in [0, REQUESTERS] {
+        let fabric = MemoryFabric::new();
+        let _probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
+        let broker = Broker::start().await;
+        let mut config = source(Pattern::Request);
+        config.credit = 64;
+        config.route.timeout = Some(Duration::from_secs(2));
+        let world = World::start(fabric, &broker, vec![config], vec![]);
+        let mut peer = broker.accept().await;
+        let (link, _) = peer.attached().await;
+        let mut ask = async |listens: bool, requesters: usize| {
+            let (mut unasked, mut settled, mut answered) = (0..requesters, 0, 0);
+            while settled < requesters {
+                while peer.machine.credit(link) > 0
+                    && let Some(nth) = unasked.next()
+                {
+                    let mut question = message("price", "?");
+                    question.properties.reply_to = Some(format!("{listens}-{nth}").into());
+                    peer.send(link, &question).await;
+                }
+                match peer.event().await {
+                    Event::Attached(back, attach) if listens => peer.accept(back, &attach).await,
+                    Event::Delivered(back, answer) => {
+                        peer.settle(back, &answer, DeliveryState::Accepted).await;
+                        answered += 1;
+                    }
+                    Event::Settled(..) => settled += 1,
+                    _ => {}
+                }
+            }
+            answered
+        };
+        assert_eq!(ask(false, ignored).await, 0);
+        assert_eq!(ask(true, REQUESTERS).await, REQUESTERS);
+        drop(peer);
+        world.stop().await;
+    }
+}
+
 const QUESTIONS: usize = 10;
 
 /// Asks as often as it may, with another address for each answer.

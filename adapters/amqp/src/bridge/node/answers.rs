@@ -29,7 +29,7 @@ pub(super) struct Answers {
 
 impl Answers {
     /// Lets the broker make an address that lives as long as its link.
-    pub(super) async fn open(wire: &mut Wire, name: &str) -> Result<Self, Fault> {
+    pub(super) async fn open(wire: &mut Wire, name: &str, max_bytes: usize) -> Result<Self, Fault> {
         let source = Source {
             dynamic: true,
             expiry: Expiry::LinkDetach,
@@ -44,6 +44,7 @@ impl Answers {
             ..Attach::new(&format!("{name}.answers"), 0, Role::Receiver)
         };
         let (link, attach) = wire.attach(attach, CREDIT, false).await?;
+        wire.hold_up_to(link, max_bytes);
         let address = attach.source.and_then(|it| it.address);
         Ok(Self {
             link,

@@ -126,15 +126,15 @@ impl Replies {
     /// Asks for a link to this address; false when there is no place for one now.
     fn attach(&mut self, address: &str, wire: &mut Wire) -> bool {
         let machine = wire.machine();
-        // Before anybody loses a link over it.
-        if !machine.can_begin() {
+        // A channel is about to be free: nobody else loses a link over it.
+        if !machine.can_begin() && machine.is_leaving() {
             return false;
         }
-        if self.links.len() >= MAX_LINKS {
+        if self.links.len() >= MAX_LINKS || !machine.can_begin() {
             let is_idle = |link: &LinkId, requester: &Requester| {
                 let waits = |answer: &Answer| answer.address == requester.address;
                 let sends = self.sent.keys().any(|(it, _)| it == link);
-                requester.attached && !sends && !self.waiting.iter().any(waits)
+                !sends && !self.waiting.iter().any(waits)
             };
             let idle = self.links.iter().filter(|(link, it)| is_idle(link, it));
             let oldest = idle.min_by_key(|(_, it)| it.used).map(|(link, _)| *link);

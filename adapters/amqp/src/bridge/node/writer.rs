@@ -146,7 +146,10 @@ impl NodeWriter {
         };
         let attached = async {
             let answers = match self.config.reply {
-                ReplyVia::Dynamic if asks => Some(Answers::open(wire, &self.link_name).await?),
+                ReplyVia::Dynamic if asks => Some(
+                    Answers::open(wire, &self.link_name, self.config.route.max_message_bytes)
+                        .await?,
+                ),
                 _ => None,
             };
             let (link, _) = wire.attach(attach, 0, false).await?;

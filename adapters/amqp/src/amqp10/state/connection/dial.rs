@@ -203,6 +203,12 @@ impl Connection {
         }
     }
 
+    /// Whether a session that we ended has yet to be [`Event::Left`].
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.sessions.values().any(|it| it.ending)
+    }
+
     /// Whether every session is over.
     #[must_use]
     pub fn has_left(&self) -> bool {
