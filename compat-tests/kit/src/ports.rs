@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 /// A loopback port that is held for TCP and UDP until it is released to a process that cannot be given port 0.
 ///
-/// Between release and the other's bind the system does not hand it out again soon, because it counts upward through its
-/// range; a server that can take port 0 and say which one it got is still the better choice.
+/// Between release and the other's bind the system may hand it to anybody who dials or binds port 0, so that time has to be
+/// short; a server that can take port 0 and say which one it got is the better choice.
 #[derive(Debug)]
 pub struct FreePort {
     tcp: TcpListener,

@@ -8,6 +8,7 @@ mod engine;
 mod images;
 mod own;
 mod package;
+mod ports;
 mod stack;
 mod users;
 mod whole;
