@@ -11,8 +11,10 @@
 //! | a bad network | [`TcpRelay`], [`UdpRelay`] |
 //! | see what happened | [`Transcript`] |
 //! | certificates | [`TestCa`] |
+//! | what the book tells its readers to type | [`book`] |
 //! | measure, ours and theirs alike | [`load`] |
 
+pub mod book;
 pub mod certs;
 pub mod load;
 mod nats;

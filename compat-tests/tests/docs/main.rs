@@ -6,6 +6,7 @@ mod chapters;
 mod chart;
 mod monitoring;
 mod package;
+mod snippets;
 mod surface;
 
 use std::path::Path;

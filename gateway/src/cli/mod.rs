@@ -223,4 +223,16 @@ mod tests {
     fn the_arguments_are_consistent() {
         Arguments::command().debug_assert();
     }
+
+    #[test]
+    fn the_commands_of_the_book_are_understood() {
+        let calls = weida_testkit::book::calls("weida-gateway").unwrap();
+        assert!(calls.len() >= 6, "{calls:?}");
+        for (place, words) in calls {
+            if let Err(error) = Arguments::try_parse_from(&words) {
+                // Help and version are errors that go to stdout.
+                assert!(!error.use_stderr(), "{place}: {words:?}: {error}");
+            }
+        }
+    }
 }

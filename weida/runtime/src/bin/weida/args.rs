@@ -443,3 +443,20 @@ fn within(text: &str, max: usize) -> Result<String, String> {
     }
     Ok(text.to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_of_the_book_are_understood() {
+        let calls = weida_testkit::book::calls("weida").unwrap();
+        assert!(calls.len() >= 9, "{calls:?}");
+        for (place, words) in calls {
+            if let Err(error) = Args::try_parse_from(&words) {
+                // Help and version are errors that go to stdout.
+                assert!(!error.use_stderr(), "{place}: {words:?}: {error}");
+            }
+        }
+    }
+}

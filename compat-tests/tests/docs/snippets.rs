@@ -1,0 +1,32 @@
+//! The scripts of the book. What they say to `weida` and `weida-gateway` is tested beside the arguments of each.
+
+use std::process::Command;
+
+use weida_testkit::book::{self, Snippet};
+
+#[test]
+fn every_script_of_the_book_is_well_formed() {
+    let mut scripts = 0;
+    for Snippet {
+        place,
+        language,
+        text,
+    } in book::snippets().unwrap()
+    {
+        let (program, arguments) = match &*language {
+            "sh" => ("bash", ["-n", "-c"]),
+            "python" => ("python3", ["-c", "import ast, sys; ast.parse(sys.argv[1])"]),
+            "conf" | "ini" | "rust" | "text" | "toml" => continue,
+            _ => panic!("{place}: no test reads a block of {language:?}"),
+        };
+        let read = Command::new(program)
+            .args(arguments)
+            .arg(text)
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&read.stderr);
+        assert!(read.status.success(), "{place}: {said}");
+        scripts += 1;
+    }
+    assert!(scripts >= 20, "{scripts}");
+}
