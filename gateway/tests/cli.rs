@@ -845,10 +845,78 @@ fn init_opens_no_more_than_the_network_of_a_container_needs() {
 }
 
 #[test]
+fn init_says_who_reaches_the_brokers_without_a_login() {
+    const REACH: &str = "can read and publish at your brokers";
+    for (more, listeners, who) in [
+        ("", 1, "any key): everybody on this machine"),
+        ("--image i", 2, "(MQTT): everybody on this machine"),
+        ("--image i --network plant", 2, "every container in plant"),
+        ("--serve-mqtt 0.0.0.0:1", 2, "over the network"),
+        ("--serve-mqtt [::1]:1 --weida-only", 1, "on this machine"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let command = format!("init --offline --broker mqtt://a {more}");
+        let words: Vec<_> = command.split_whitespace().collect();
+        let done = gateway(folder.path(), &words, "");
+        let said = text(&done.stderr);
+        assert!(said.contains(&format!("{who} {REACH}")), "{said}");
+        let file = std::fs::read_to_string(folder.path().join("gateway.toml")).unwrap();
+        for told in [said, &file] {
+            assert_eq!(told.matches(REACH).count(), listeners, "{told}");
+        }
+    }
+}
+
+#[test]
+fn init_names_a_next_step_that_can_be_copied() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    let says = |file: &str, wanted: &[&str]| {
+        let init =
+            "init --broker=mqtt://o'neil@127.0.0.1:1 --password-file=secret --weida=0.0.0.0:7 -c";
+        let words: Vec<_> = init.split(' ').chain([file]).collect();
+        let done = gateway(folder.path(), &words, "");
+        let said = text(&done.stderr);
+        assert!(wanted.iter().all(|it| said.contains(it)), "{said}");
+    };
+    says("early.toml", &["E013", "--config early.toml run"]);
+    says("early.toml/below", &["a folder that you may write"]);
+    let secret = folder.path().join("secret");
+    std::fs::write(&secret, "s3cret").unwrap();
+    std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    says(
+        "my file",
+        &[
+            "the password in secret",
+            "--config 'my file' run",
+            "http://127.0.0.1:7480/",
+            "@127.0.0.1:7/mqtt",
+            r"-u 'o'\''neil'",
+        ],
+    );
+}
+
+#[test]
 fn init_says_what_it_has_to_know() {
     let folder = tempfile::tempdir().unwrap();
-    let rows: [(&[&str], &str); 5] = [
+    let rows: [(&[&str], &str); 8] = [
         (&["init"], "say what to join"),
+        (
+            &["init", "--broker=amqp://gw:secret#1@x"],
+            "does not belong",
+        ),
+        (
+            &["init", "--broker=mqtt://x", "--password-file=f"],
+            "name the user",
+        ),
+        (
+            &[
+                "init",
+                "--broker=mqtt://localhost",
+                "--broker=mqtt://127.0.0.1#a",
+            ],
+            "named twice",
+        ),
         (
             &["init", "--image=i", "--network=n", "--broker=mqtt://[::1]"],
             "own container",
@@ -865,6 +933,7 @@ fn init_says_what_it_has_to_know() {
         let said = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(2), "{arguments:?}: {said}");
         assert!(said.contains(wanted), "{arguments:?}: {said}");
+        assert!(!said.contains("secret"), "{said}");
         assert!(!folder.path().join("gateway.toml").exists());
     }
     // Nobody is there: the file is written all the same, and the exit code says that the broker does not let us in.

@@ -4,6 +4,7 @@ mod across;
 mod broker;
 mod container;
 mod file;
+mod open;
 mod tries;
 
 use std::io::{BufRead as _, Write as _};
@@ -68,9 +69,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     let path = common.config.clone().unwrap_or_else(|| FILE.into());
     // Before anybody answers questions for nothing.
-    if path.exists() {
+    if path.symlink_metadata().is_ok() {
         return terminal::fail_with(format!(
-            "{} is there already and is not overwritten: edit it, or name another place with `--config FILE`",
+            "{} is there already and is not overwritten: edit it, remove it, or name another place with `--config FILE`",
             path.display()
         ));
     }
@@ -92,9 +93,16 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     };
     let connects = !arguments.offline && plan.brokers.iter().any(|it| it.kind != Kind::Zmq);
     let code = check::run(&common, &check::Arguments::plain(connects));
+    terminal::note(open::warning(&plan, &path));
+    let command = tries::gateway(&path);
     if code == NO_BROKER {
+        let login = match &plan.password_file {
+            Some(file) => format!("`username` below it, or the password in {}", file.display()),
+            None => "or write `username` and `password_file` below it where a login is asked for"
+                .to_owned(),
+        };
         terminal::note(format!(
-            "mend `url` in {0}, or write `username` and `password_file` below it where a login is asked for; `weida-gateway --config {0} check --connect` tries again",
+            "mend `url` in {}, {login}; `{command} check --connect` tries again",
             path.display()
         ));
     }
@@ -107,6 +115,10 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     } else if let Some(container) = &plan.container {
         let start = container.start(&plan, &path);
         terminal::note(format!("once that is mended, start it:\n\n  {start}\n"));
+    } else {
+        terminal::note(format!(
+            "once that is mended, `{command} check --connect` tries the brokers and `{command} run` starts it"
+        ));
     }
     code
 }
@@ -125,20 +137,23 @@ fn say_what_to_try(config: &Config, plan: &Plan, path: &Path) {
     if let Some(container) = &plan.container {
         return terminal::note(tries::with_an_engine(plan, container, path));
     }
+    let command = tries::gateway(path);
     terminal::note(format!(
-        "start it with `weida-gateway --config {} run`",
-        path.display()
+        "start it with `{command} run`; {}",
+        tries::page(plan, path)
     ));
     let dialled = config.weida_listeners().next();
     let Some((_, listen)) = dialled else { return };
     match key(config) {
         Some(fingerprint) => terminal::note(format!(
             "then try it in two other terminals; `cargo install --path weida/runtime` brings `weida`, which makes the key me.pem itself:\n\n{}\n",
-            tries::commands(plan, &format!("weida://{fingerprint}@{}", listen.bind))
+            tries::commands(
+                plan,
+                &format!("weida://{fingerprint}@{}", tries::dialled(listen.bind))
+            )
         )),
         None => terminal::note(format!(
-            "once it runs, `weida-gateway --config {} identity show` prints the addresses for `weida sub --identity me.pem ADDRESS`",
-            path.display()
+            "once it runs, `{command} identity show` prints the addresses for `weida sub --identity me.pem ADDRESS`"
         )),
     }
 }
@@ -158,7 +173,7 @@ fn plan(arguments: &Arguments, path: &Path) -> Result<Plan, u8> {
     let mut brokers = Vec::new();
     for url in &arguments.brokers {
         add(&mut brokers, url).map_err(|error| {
-            terminal::fail_with(format!("--broker {url}: {error}"));
+            terminal::fail_with(format!("--broker {}: {error}", broker::without_login(url)));
             USAGE
         })?;
     }
@@ -178,6 +193,15 @@ fn plan(arguments: &Arguments, path: &Path) -> Result<Plan, u8> {
         ));
         return Err(USAGE);
     }
+    if needs_password.is_none() && password_file.is_some() {
+        terminal::fail_with(
+            "--password-file is nobody's: name the user in the address, as in `mqtt://USER@HOST`",
+        );
+        return Err(USAGE);
+    }
+    if !arguments.weida_only {
+        refuse_twins(&brokers)?;
+    }
     let container = container_for(arguments, &brokers)?;
     // Who has only the image has no `weida` to see a message with.
     let clients = (container.is_some() && !arguments.weida_only)
@@ -196,6 +220,20 @@ fn plan(arguments: &Arguments, path: &Path) -> Result<Plan, u8> {
             .unwrap_or_else(|| data_dir.into()),
         container,
     })
+}
+
+/// A broker that is joined to itself gets a copy of each of its own messages.
+fn refuse_twins(brokers: &[Broker]) -> Result<(), u8> {
+    for (number, broker) in brokers.iter().enumerate() {
+        if brokers[..number].iter().any(|it| it.is_twin_of(broker)) {
+            terminal::fail_with(format!(
+                "{} is named twice, so its clients would get messages twice: name it once, and add routes to the file for what else is read there",
+                broker.url
+            ));
+            return Err(USAGE);
+        }
+    }
+    Ok(())
 }
 
 fn container_for(arguments: &Arguments, brokers: &[Broker]) -> Result<Option<Container>, u8> {
@@ -343,6 +381,10 @@ fn write_files(plan: &Plan, path: &Path) -> Result<(), u8> {
                     r#"the container needs a folder that it may write: `{} -v "$PWD:/etc/weida-gateway"`; with a rootless engine `--user 0` is you"#,
                     container::USER
                 ));
+            } else {
+                terminal::note(
+                    "go to a folder that you may write, or name another place with `--config FILE`",
+                );
             }
             return Err(code);
         }

@@ -51,6 +51,8 @@ pub(super) enum AddressError {
     Form,
     #[error("a ZeroMQ publisher has no usual port: name it")]
     NoPort,
+    #[error("a port is a number from 1 to 65535")]
+    Port,
     #[error(
         "a password does not belong into an address: everybody on this machine sees the arguments; use --password-file"
     )]
@@ -115,6 +117,10 @@ impl Broker {
             Some((place, reads)) => (place, Some(reads)),
             None => (rest, None),
         };
+        // A password with a `#` would pass for a port and what is read.
+        if reads.is_some_and(|it| it.contains('@')) && has_odd_port(place) {
+            return Err(AddressError::Password);
+        }
         let (user, place) = match place.rsplit_once('@') {
             Some((user, _)) if user.contains(':') => return Err(AddressError::Password),
             Some((user, place)) => (Some(user.to_owned()), place),
@@ -140,6 +146,9 @@ impl Broker {
         let is_plain = |it: char| it.is_ascii_alphanumeric() || ".-_:[]%/".contains(it);
         if place.is_empty() || !place.chars().chain(vhost.chars()).all(is_plain) {
             return Err(AddressError::Form);
+        }
+        if has_odd_port(place) {
+            return Err(AddressError::Port);
         }
         // An IPv6 address has colons of its own, in brackets.
         let end = place.rsplit(']').next().unwrap_or_default();
@@ -171,6 +180,18 @@ impl Broker {
         self.host.starts_with("localhost:") || address.is_ok_and(|it| it.ip().is_loopback())
     }
 
+    /// Whether both are written at the same place, as far as their addresses tell.
+    pub(super) fn is_twin_of(&self, other: &Self) -> bool {
+        let url = |it: &Self| it.url.replace("://localhost:", "://127.0.0.1:");
+        let shares_names = match self.kind {
+            Kind::Mqtt | Kind::Nats => true,
+            Kind::Amqp => self.reads == other.reads,
+            Kind::Amqp10 | Kind::Zmq => false,
+        };
+        // Another user may have names of its own: an account of NATS has.
+        shares_names && (self.kind, &self.user, url(self)) == (other.kind, &other.user, url(other))
+    }
+
     /// Says what is read there.
     pub(super) fn read(&mut self, what: &str) -> Result<(), AddressError> {
         let is_odd = |it: char| it.is_whitespace() || it.is_control() || "\"'\\".contains(it);
@@ -180,6 +201,21 @@ impl Broker {
         what.clone_into(&mut self.reads);
         Ok(())
     }
+}
+
+/// An address that was refused, fit for a log: a password may be anywhere in front of its last `@`.
+pub(super) fn without_login(address: &str) -> String {
+    match address.rsplit_once('@') {
+        Some((_, place)) => format!("...@{place}"),
+        None => address.to_owned(),
+    }
+}
+
+fn has_odd_port(place: &str) -> bool {
+    let host = place.split('/').next().unwrap_or_default();
+    let end = host.rsplit(']').next().unwrap_or_default();
+    end.split_once(':')
+        .is_some_and(|(_, port)| !matches!(port.parse::<u16>(), Ok(1..)))
 }
 
 #[cfg(test)]
@@ -210,6 +246,7 @@ mod tests {
                 "amqps://h:5671",
                 "/queues/a",
             ),
+            ("mqtt://h:1#a@b", Kind::Mqtt, "mqtt://h:1", "a@b"),
             ("nats://h", Kind::Nats, "nats://h:4222", "weida.>"),
             ("tls://h:1#a.>", Kind::Nats, "tls://h:1", "a.>"),
         ] {
@@ -232,6 +269,8 @@ mod tests {
             ("tcp://a@b:1", AddressError::User),
             ("mqtt://@b:1", AddressError::User),
             ("amqp://u:p@h", AddressError::Password),
+            ("amqp://u:p#q@h", AddressError::Password),
+            ("mqtt://h:65536", AddressError::Port),
             ("amqp10://h", AddressError::NoNode),
             ("nats://h#", AddressError::Reads),
             ("nats://h#a\"b", AddressError::Reads),

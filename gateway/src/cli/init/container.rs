@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::FILE;
 use super::file::Plan;
+use super::tries::word;
 
 /// The container that the file is written for.
 #[derive(Debug)]
@@ -51,7 +52,8 @@ impl Container {
         }
         if file != Path::new(FILE) {
             // Not `--config`: the health check has to find it too.
-            lines.push(format!("-e 'WEIDA_GATEWAY_CONFIG={}'", file.display()));
+            let file = word(&file.to_string_lossy());
+            lines.push(format!("-e WEIDA_GATEWAY_CONFIG={file}"));
         }
         lines.push(format!(
             r#"{USER} -v "$PWD:/etc/weida-gateway:ro" -v weida:{DATA_DIR} {image}"#

@@ -4,9 +4,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::across;
 use super::broker::{Broker, Kind};
 use super::container::Container;
+use super::{across, open};
 
 /// Everything that the file depends on.
 #[derive(Debug)]
@@ -60,8 +60,10 @@ require_client_identity = true     # a peer proves a key; the grants below decid
 name = "{CLIENTS}"
 protocol = "mqtt"
 bind = "{address}"
-auth = ["anonymous"]               # for logins: ["password"], a [[credential]] and, beyond loopback, `tls`
-"##
+auth = ["anonymous"]               # no login: whoever reaches this address can {may}
+# For logins: auth = ["password"], a [[credential]], users in the grant below and, beyond loopback, `tls`. The cookbook has a whole file.
+"##,
+                may = open::clients_may(self)
             )?;
         }
         for broker in &self.brokers {
@@ -182,11 +184,12 @@ pattern = "sub"
 # ---- who may do what: nobody may do anything that is not granted ------------------------------
 
 [[grant]]                          # any weida peer that proved a key; name single ones with "peer:sha256:HEX"
-who = ["peer:*"]
+who = ["peer:*"]                   # no login, for anybody can make a key: whoever reaches the listener can {}
 listen = "weida"
 publish = [{}]
 subscribe = [{}]
 "##,
+            open::peers_may(self),
             publish.join(", "),
             subscribe.join(", ")
         )?;

@@ -1,5 +1,6 @@
 //! What `init` says to try: a subscriber at the gateway, and a message for it.
 
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use super::broker::{Broker, Kind};
@@ -8,7 +9,7 @@ use super::file::{CLIENTS, Plan, TOKEN_FILE};
 
 /// The commands for the first that the gateway joins. `weida` is how peers dial it, without a path.
 pub(super) fn commands(plan: &Plan, weida: &str) -> String {
-    let (name, publish) = match (plan.brokers.first(), plan.serve_mqtt) {
+    let (name, publish) = match (plan.brokers.first(), plan.serve_mqtt.map(dialled)) {
         (Some(broker), _) => (broker.name.as_str(), publish(broker)),
         (None, Some(at)) => {
             let (host, port) = (at.ip().to_string(), at.port().to_string());
@@ -26,19 +27,50 @@ pub(super) fn commands(plan: &Plan, weida: &str) -> String {
 /// All that is left to do for somebody who has a container engine and nothing else.
 pub(super) fn with_an_engine(plan: &Plan, container: &Container, file: &Path) -> String {
     format!(
-        "start it, from this folder:\n\n  {}\n\n{}\
-         the page is at http://{}/ and asks for the line in {}\n\
+        "start it, from this folder:\n\n  {}\n\n{}{}\n\
          `docker exec {NAME} weida-gateway status` says how it is, and `identity show` in place of `status` what weida peers dial",
         container.start(plan, file),
         crossing(plan, container).unwrap_or_default(),
-        plan.admin,
-        file.with_file_name(TOKEN_FILE).display(),
+        page(plan, file),
     )
+}
+
+/// Where the page is, and what opens it.
+pub(super) fn page(plan: &Plan, file: &Path) -> String {
+    let page = format!("the page is at http://{}/", dialled(plan.admin));
+    let token = file.with_file_name(TOKEN_FILE);
+    match plan.has_token() {
+        true => format!("{page} and asks for the line in {}", token.display()),
+        false => page,
+    }
+}
+
+/// What each command for this configuration begins with.
+pub(super) fn gateway(file: &Path) -> String {
+    format!("weida-gateway --config {}", word(&file.to_string_lossy()))
+}
+
+/// One word of a shell, whatever stands in it.
+pub(super) fn word(text: &str) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "./-_".contains(it);
+    match text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Where this machine reaches what is bound there.
+pub(super) fn dialled(bind: SocketAddr) -> SocketAddr {
+    match bind {
+        _ if !bind.ip().is_unspecified() => bind,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, bind.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, bind.port()).into(),
+    }
 }
 
 /// A reader at the gateway's MQTT listener, and a message for it: at a broker, where the same image has a client for one.
 fn crossing(plan: &Plan, container: &Container) -> Option<String> {
-    let at = plan.serve_mqtt?;
+    let at = dialled(plan.serve_mqtt?);
     let host = match container.is_apart() {
         true => NAME.to_owned(),
         false => at.ip().to_string(),
@@ -67,7 +99,7 @@ fn publish(broker: &Broker) -> Option<String> {
         more += " --tls-use-os-certs";
     }
     if let Some(user) = &broker.user {
-        more += &format!(" -u '{user}' -P PASSWORD");
+        more += &format!(" -u {} -P PASSWORD", word(user));
     }
     let host = host.trim_matches(['[', ']']);
     Some(mosquitto_pub(host, port, &more, &broker.reads))
@@ -123,7 +155,7 @@ mod tests {
         assert_eq!(
             said("mqtts://gw@[::1]#a/#"),
             "  weida sub --identity me.pem 'weida://KEY@h:1/mqtt'\n  \
-             mosquitto_pub -h ::1 -p 8883 --tls-use-os-certs -u 'gw' -P PASSWORD -t 'a/temp' -m 21.5 -q 1"
+             mosquitto_pub -h ::1 -p 8883 --tls-use-os-certs -u gw -P PASSWORD -t 'a/temp' -m 21.5 -q 1"
         );
         assert_eq!(
             said("nats://h"),

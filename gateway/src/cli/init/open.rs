@@ -1,0 +1,53 @@
+//! Whom the file of `init` lets in without a login, and how far they get.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::file::Plan;
+
+/// A line for each listener, and how to close them.
+pub(super) fn warning(plan: &Plan, file: &Path) -> String {
+    let line = |at: SocketAddr, how: &str, may: &str| {
+        format!(
+            "no login at {at} ({how}): {} can {may}\n",
+            who_reaches(plan, at)
+        )
+    };
+    let peers = line(plan.weida, "weida, with any key", peers_may(plan));
+    let clients = plan
+        .serve_mqtt
+        .map(|at| line(at, "MQTT", clients_may(plan)));
+    format!(
+        "{peers}{}to let fewer in, narrow each [[grant]] in {}",
+        clients.unwrap_or_default(),
+        file.display()
+    )
+}
+
+pub(super) const fn peers_may(plan: &Plan) -> &'static str {
+    match plan.brokers.is_empty() {
+        true => AT_THE_GATEWAY,
+        false => AT_THE_BROKERS,
+    }
+}
+
+pub(super) const fn clients_may(plan: &Plan) -> &'static str {
+    match plan.weida_only {
+        true => AT_THE_GATEWAY,
+        false => peers_may(plan),
+    }
+}
+
+fn who_reaches(plan: &Plan, at: SocketAddr) -> String {
+    let outside = match at.ip().is_loopback() {
+        true => "everybody on this machine",
+        false => "everybody who reaches this machine over the network",
+    };
+    match plan.container.as_ref().filter(|it| it.is_apart()) {
+        Some(it) => format!("{outside} and every container in {}", it.network),
+        None => outside.to_owned(),
+    }
+}
+
+const AT_THE_GATEWAY: &str = "read and publish at the gateway";
+const AT_THE_BROKERS: &str = "read and publish at your brokers, with the gateway's rights there";
