@@ -31,6 +31,12 @@ use crate::amqp091::{
 };
 use sent::{Sent, refused};
 
+/// With so many messages unconfirmed the broker has work for a while, and its next word can wait.
+const BUSY: usize = 64;
+/// For so long, which is until the clock's next tick. Confirmations and the messages that they make room for then pass the route and its
+/// source by dozens, where each would wake them all.
+const GATHER: Duration = Duration::from_micros(1);
+
 /// One route that writes to an exchange.
 pub(crate) struct Sink {
     config: ExchangeSink,
@@ -224,10 +230,7 @@ impl Sink {
                 }
                 Some((id, answer)) = confirming.next(), if !confirming.is_empty() => {
                     self.confirmed(id, answer, answers)?;
-                    // One word of the broker confirms many.
-                    while let Some(Some((id, answer))) = confirming.next().now_or_never() {
-                        self.confirmed(id, answer, answers)?;
-                    }
+                    self.hear_all(&mut confirming, answers)?;
                 }
                 answer = next(answers), if answers.is_some() => match answer {
                     Some(Ok(delivered)) => {
@@ -246,6 +249,10 @@ impl Sink {
                         // The route ended.
                         None => stopping = Some(Instant::now() + drain),
                     }
+                    self.hear_all(&mut confirming, answers)?;
+                    if self.unconfirmed.len() >= BUSY {
+                        sleep(GATHER).await;
+                    }
                 }
                 () = &mut timer => {
                     let now = Instant::now();
@@ -262,6 +269,18 @@ impl Sink {
                 }
             }
         }
+    }
+
+    /// Starts what was just published, and takes what is confirmed by now: one word of the broker confirms many.
+    fn hear_all(
+        &mut self,
+        confirming: &mut Confirming,
+        answers: &mut Option<Answers>,
+    ) -> Result<(), Fault> {
+        while let Some(Some((id, answer))) = confirming.next().now_or_never() {
+            self.confirmed(id, answer, answers)?;
+        }
+        Ok(())
     }
 
     fn has_room(&self, answers: Option<&Answers>) -> bool {
