@@ -126,8 +126,8 @@ fn fe2o3_alone(port: u16, address: &str, window: Duration) -> Result<f64, String
 
 /// Sends what proton's client does, until a message is not accepted.
 async fn fe2o3(port: u16, address: &str, accepted: &Arrived) -> String {
+    // As the library dials by itself. With `TCP_NODELAY` each message is a packet, and the client is all that is measured.
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    stream.set_nodelay(true).unwrap();
     let opening = Connection::builder()
         .container_id("flood")
         .sasl_profile(SaslProfile::Anonymous);
