@@ -27,7 +27,9 @@ impl Broker {
     /// The next connection, before anybody said anything.
     pub(crate) async fn raw(&self) -> TcpStream {
         let accepted = timeout(PATIENCE, self.0.accept()).await;
-        accepted.expect("a connection in time").unwrap().0
+        let (stream, _) = accepted.expect("a connection in time").unwrap();
+        stream.set_nodelay(true).unwrap();
+        stream
     }
 
     /// The next connection, open.

@@ -372,13 +372,13 @@ impl Connection {
             }
             _ => {}
         }
-        self.on_session(channel, performative, part)?;
         // Some brokers end the whole session over a link that they will not have. [amqp 4]
+        // Told before `Left`, after which the channel may be that of another link.
         for handle in unanswered {
             let link = LinkId { channel, handle };
             self.events.push_back(Event::Detached(link));
         }
-        Ok(())
+        self.on_session(channel, performative, part)
     }
 
     /// The broker answers one of our links.
