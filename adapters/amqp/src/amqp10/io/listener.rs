@@ -16,6 +16,7 @@ use weida_bridge::newcomers::Newcomer;
 use super::driver::Driver;
 use super::gate::pace;
 use super::host::Host;
+use super::socket::{Socket, without_delays};
 use crate::amqp10::Caller;
 use crate::amqp10::Certificates;
 use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
@@ -167,8 +168,7 @@ async fn drive(
         return;
     };
     let until = Instant::now() + host.config.handshake_timeout;
-    // Small frames go out at once; where that cannot be had they go out all the same.
-    let _: std::io::Result<()> = socket.set_nodelay(true);
+    let socket = without_delays(socket);
     let metrics = Arc::clone(&host.metrics);
     let closed = match tls {
         None => {
@@ -193,10 +193,10 @@ async fn drive(
 /// TLS, as long as nobody else needs the place.
 async fn secured(
     tls: &TlsAcceptor,
-    socket: TcpStream,
+    socket: Socket,
     until: Instant,
     newcomer: &mut Newcomer,
-) -> Option<TlsStream<TcpStream>> {
+) -> Option<TlsStream<Socket>> {
     tokio::select! {
         biased;
         accepted = timeout_at(until, tls.accept(socket)) => match accepted {

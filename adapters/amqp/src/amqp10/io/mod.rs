@@ -11,6 +11,7 @@ mod listener;
 mod login;
 mod opening;
 mod seen;
+mod socket;
 
 pub(crate) use gate::Gate;
 pub(crate) use host::Host;
