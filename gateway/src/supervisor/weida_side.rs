@@ -65,7 +65,11 @@ impl Terms {
 /// A runtime on the current reactor, with its own bounds: `[limits]` speaks of foreign clients, and the keys of a route bound
 /// what the runtime is asked to carry.
 pub(super) fn runtime() -> Result<Runtime, weida::Error> {
-    Runtime::new(RuntimeConfig::default())
+    Runtime::new(RuntimeConfig {
+        // Sources wait for them, and on a route that keeps an order so does the next message.
+        prompt_receipts: true,
+        ..RuntimeConfig::default()
+    })
 }
 
 /// The bindings of weida listeners, by name.

@@ -66,6 +66,12 @@ pub struct RuntimeConfig {
     /// How long an `open` waits for a lost peer to come back; `None`, the
     /// default, waits as long as the redial does. `[weida RD-1]`
     pub send_timeout: Option<Duration>,
+    /// Whether the peers that this runtime dials are asked to acknowledge every
+    /// packet at once (draft-ietf-quic-ack-frequency). They are not: the receipt
+    /// of a lone transfer then comes up to 25 ms late, and a request costs one
+    /// packet less. For who waits for [receipts](crate::Delivery). A peer without
+    /// the extension is not asked.
+    pub prompt_receipts: bool,
     /// Bodies an outbox holds while no peer is live. 1000.
     pub outbox_messages: usize,
     /// Bytes those bodies may sum to. 8 MiB.
@@ -113,6 +119,7 @@ impl Default for RuntimeConfig {
             connect_attempt_timeout: Duration::from_millis(250),
             reconnect: ReconnectPolicy::default(),
             send_timeout: None,
+            prompt_receipts: false,
             outbox_messages: 1000,
             outbox_bytes: 8 << 20,
             outbox_full: OutboxFull::Block,

@@ -150,7 +150,7 @@ async fn quic(
     };
     let candidates = lookup.candidates(&shared.exec, host, *port).await?;
     let mut quic = quinn::ClientConfig::new(crypto.config.clone());
-    quic.transport_config(transport::config(&config.limits, Role::Dialler));
+    quic.transport_config(transport::config(config, Role::Dialler));
     let attempt = config.connect_attempt_timeout;
     let connection = dial_in_order(&shared.exec, &candidates, attempt, |address| {
         handshake(shared, &crypto, quic.clone(), address, name)

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use quinn::congestion::{BbrConfig, CubicConfig, NewRenoConfig};
-use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use weida_core::{Congestion, Limits};
 
+use crate::config::RuntimeConfig;
 use crate::reset::ResetKey;
 
 /// Which end of a connection the parameters are for.
@@ -17,8 +18,9 @@ pub(crate) enum Role {
     Binding,
 }
 
-/// Transport parameters from the limits of one connection.
-pub(crate) fn config(limits: &Limits, role: Role) -> Arc<TransportConfig> {
+/// Transport parameters of one connection.
+pub(crate) fn config(runtime: &RuntimeConfig, role: Role) -> Arc<TransportConfig> {
+    let limits = &runtime.limits;
     let mut config = TransportConfig::default();
     let (uni, bidi) = streams(limits);
     config
@@ -40,6 +42,7 @@ pub(crate) fn config(limits: &Limits, role: Role) -> Arc<TransportConfig> {
     config.mtu_discovery_config(Some(mtu));
     if role == Role::Dialler {
         config.keep_alive_interval(Some(limits.keep_alive));
+        config.ack_frequency_config(runtime.prompt_receipts.then(every_packet));
     }
     match limits.congestion {
         Congestion::Cubic => {
@@ -58,6 +61,14 @@ pub(crate) fn config(limits: &Limits, role: Role) -> Arc<TransportConfig> {
         }
     }
     Arc::new(config)
+}
+
+/// The peer's longest delay stays: it is part of our probe timeout, and a peer
+/// that is busy for a millisecond has lost nothing.
+fn every_packet() -> AckFrequencyConfig {
+    let mut frequency = AckFrequencyConfig::default();
+    frequency.ack_eliciting_threshold(VarInt::from_u32(0));
+    frequency
 }
 
 /// One-way streams and exchanges the peer may have open at once.

@@ -46,7 +46,7 @@ impl Binding {
             return Err(Error::ConnectionLost(weida_core::LossCause::LocallyClosed));
         }
         let mut config = quinn::ServerConfig::with_crypto(tls::server_crypto(tls)?);
-        config.transport_config(transport::config(&shared.config.limits, Role::Binding));
+        config.transport_config(transport::config(&shared.config, Role::Binding));
         let local_addr = socket.local_addr()?;
         let reset = tls.identity.material()?.reset_key(local_addr);
         let hush = reset.hush();
