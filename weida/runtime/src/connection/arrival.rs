@@ -77,11 +77,11 @@ impl Arrival {
         let turn = orders.then(|| connection.0.line.stand(!ready)).flatten();
         // Without a free slot nothing is read, so that what heads may hold
         // stays bounded. [weida INV-1]
-        if ready
+        let reads_ahead = ready
             && turn.is_none()
             && connection.intake().head_slots().available_permits() > 0
-            && connection.intake().may_read_ahead()
-        {
+            && connection.intake().may_read_ahead();
+        if reads_ahead {
             let mut cx = Context::from_waker(Waker::noop());
             match self.recv.poll_chunk(&mut cx, usize::MAX) {
                 Poll::Ready(chunk) => match reader.feed(chunk, self.is_exchange()) {
@@ -92,10 +92,7 @@ impl Arrival {
                         }
                         let place = Arc::clone(connection.intake().head_slots());
                         let place = place.try_acquire_owned().ok();
-                        scope.spawn(async move {
-                            waiting.deliver().await;
-                            drop(place);
-                        });
+                        scope.spawn(deliver(Some((waiting, place))));
                         return None;
                     }
                     Parsed::More => {}
@@ -129,21 +126,22 @@ impl Arrival {
             if let Some(turn) = turn {
                 turn.leave().await;
             }
-            if let Some((waiting, place)) = waiting {
-                waiting.deliver().await;
-                drop(place);
-            }
+            waiting
         };
-        if !orders && ready {
-            scope.spawn(task);
-            return None;
-        }
         // Tasks started in a row run in any order, and numbers that this side
         // shuffled would look like gaps. What is here already is read here, and
         // so is HELLO, which everything waits for.
         let mut task = Box::pin(task);
-        if poll_once(task.as_mut()).is_pending() {
-            scope.spawn(task);
+        let polled = match reads_ahead && !orders {
+            // It was asked a moment ago.
+            true => Poll::Pending,
+            false => poll_once(task.as_mut()),
+        };
+        match polled {
+            Poll::Ready(None) => {}
+            Poll::Ready(Some((waiting, None))) => return Some(waiting),
+            Poll::Ready(heavy) => scope.spawn(deliver(heavy)),
+            Poll::Pending => scope.spawn(async { deliver(task.await).await }),
         }
         None
     }
@@ -245,6 +243,14 @@ impl Arrival {
         if let Some(mut reply) = self.reply {
             reply.reset(codes::SHUTDOWN);
         }
+    }
+}
+
+/// Waits for room in a queue, with the slot that a heavy head holds meanwhile.
+async fn deliver(waiting: Option<(Delivered, Option<OwnedSemaphorePermit>)>) {
+    if let Some((waiting, slot)) = waiting {
+        waiting.deliver().await;
+        drop(slot);
     }
 }
 

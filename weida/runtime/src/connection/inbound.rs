@@ -18,6 +18,7 @@ use std::time::Duration;
 use quinn::{ConnectionError, RecvStream, SendStream};
 
 use super::arrival::Arrival;
+use super::backlog::Backlog;
 use super::delivery::Delivered;
 use super::link::{Gone, Link};
 use super::{Connection, Phase, RecvHalf, SendHalf, closing, control, hello};
@@ -51,10 +52,11 @@ pub(super) async fn serve(connection: Connection, begun: Option<hello::Begun>) {
             }
         }
     }
+    let mut backlog = Backlog::default();
     let gone = match connection.link() {
-        Link::Quic(quic) => Gone::Quic(accept(&connection, quic, &mut scope).await),
-        Link::Inproc(end) => accept_inproc(&connection, end, &mut scope).await,
-        Link::Unix(group) => accept_unix(&connection, group, &mut scope).await,
+        Link::Quic(quic) => Gone::Quic(accept(&connection, quic, &mut scope, &mut backlog).await),
+        Link::Inproc(end) => accept_inproc(&connection, end, &mut scope, &mut backlog).await,
+        Link::Unix(group) => accept_unix(&connection, group, &mut scope, &mut backlog).await,
     };
     let cause = closing::loss_cause(&gone);
     tracing::debug!(connection = %connection.id(), %cause, "connection closed");
@@ -72,6 +74,7 @@ pub(super) async fn serve(connection: Connection, begun: Option<hello::Begun>) {
         depart(&connection, departure, &mut scope);
     }
     connection.shared().untrack(&connection);
+    backlog.hand_over(&mut scope);
     let cut = scope.finish_within(DELIVER_AFTER_LOSS).await;
     if cut > 0 {
         tracing::warn!(connection = %connection.id(), cut, "arrivals given up after the loss");
@@ -135,6 +138,7 @@ async fn accept(
     connection: &Connection,
     quic: &quinn::Connection,
     scope: &mut Scope,
+    backlog: &mut Backlog,
 ) -> ConnectionError {
     let mut uni = pin!(quic.accept_uni());
     let mut bi = pin!(quic.accept_bi());
@@ -181,7 +185,7 @@ async fn accept(
         if opened == transport::STREAMS_OF_A_USED_CONNECTION {
             transport::grant_all_streams(quic, &connection.shared().config.limits);
         }
-        settle(waiting, scope).await;
+        backlog.keep(waiting, scope).await;
         if let (Some(_), Some(error)) = (&uni_over, &bi_over) {
             return error.clone();
         }
@@ -213,21 +217,14 @@ fn in_turn<T>(
     }
 }
 
-/// Finds room for an arrival whose queue is full.
-async fn settle(waiting: Option<Delivered>, scope: &mut Scope) {
-    if let Some(waiting) = waiting {
-        // The reader is usually just behind: one turn of the scheduler is
-        // cheaper than a task for each arrival.
-        tokio::task::yield_now().await;
-        if let Some(waiting) = waiting.retry() {
-            waiting.forward(scope);
-        }
-    }
-}
-
 /// Accepts what the other end of an in-process link opens, until it is gone;
 /// returns why.
-async fn accept_inproc(connection: &Connection, end: &End, scope: &mut Scope) -> Gone {
+async fn accept_inproc(
+    connection: &Connection,
+    end: &End,
+    scope: &mut Scope,
+    backlog: &mut Backlog,
+) -> Gone {
     let Some(mut arrivals) = end.arrivals() else {
         return Gone::Local;
     };
@@ -249,7 +246,7 @@ async fn accept_inproc(connection: &Connection, end: &End, scope: &mut Scope) ->
             None => Arrival::one_way(recv),
             Some(reply) => Arrival::exchange(SendHalf::inproc(reply), recv),
         };
-        settle(arrival.enter(connection, scope), scope).await;
+        backlog.keep(arrival.enter(connection, scope), scope).await;
         batch += 1;
         if batch == BATCH {
             batch = 0;
@@ -262,7 +259,12 @@ async fn accept_inproc(connection: &Connection, end: &End, scope: &mut Scope) ->
 ///
 /// A socket that has no place waits unread, in the order it came; its sender
 /// feels the kernel's buffer. `[weida FC-4, INV-9]`
-async fn accept_unix(connection: &Connection, group: &Group, scope: &mut Scope) -> Gone {
+async fn accept_unix(
+    connection: &Connection,
+    group: &Group,
+    scope: &mut Scope,
+    backlog: &mut Backlog,
+) -> Gone {
     let Some(mut arrivals) = group.arrivals() else {
         return Gone::Local;
     };
@@ -286,7 +288,7 @@ async fn accept_unix(connection: &Connection, group: &Group, scope: &mut Scope) 
                 let (recv, answer) = group.serve(socket, early, place);
                 let recv = RecvHalf::unix(recv);
                 let arrival = Arrival::on_a_socket(recv, answer.map(SendHalf::unix));
-                settle(arrival.enter(connection, scope), scope).await;
+                backlog.keep(arrival.enter(connection, scope), scope).await;
             }
             Inbound::Left => {
                 drop(place);

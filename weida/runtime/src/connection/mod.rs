@@ -34,6 +34,7 @@ use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
 
 mod arrival;
+mod backlog;
 mod chunks;
 pub(crate) mod closing;
 mod control;

@@ -5,6 +5,7 @@
 mod faults;
 mod network;
 mod outcomes;
+mod pace;
 mod reports;
 mod restart;
 mod silence;
