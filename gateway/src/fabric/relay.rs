@@ -2,8 +2,9 @@
 //! destination that was wrong is mended by a reload. [gateway 7.4]
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tower_service::Service;
 use weida_bridge::{BoxFuture, FabricError, FabricErrorKind, Outcome};
@@ -59,7 +60,9 @@ where
     /// This foot, for those whose successor it is.
     pub(super) fn foot(&self) -> Foot {
         let this = self.clone();
-        Foot(Arc::new(move |attempt| this.clone().call(attempt)))
+        Foot(Arc::new(move |attempt| {
+            Box::pin(this.clone().call(attempt))
+        }))
     }
 }
 
@@ -74,7 +77,7 @@ where
 {
     type Response = Outcome;
     type Error = FabricError;
-    type Future = BoxFuture<'static, Answer>;
+    type Future = Relayed;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
         match self.successor.get() {
@@ -85,31 +88,44 @@ where
     }
 
     fn call(&mut self, attempt: Attempt) -> Self::Future {
-        if let Some(body) = attempt.envelope.body.clone() {
-            return match self.successor.get() {
-                // The new destination may need whole messages; the source has this one still.
-                Some(_) => Box::pin(std::future::ready(Err(FabricErrorKind::Closed.into()))),
-                None => Box::pin(streamed::ended(body, self.foot.call(attempt))),
-            };
-        }
-        match self.successor.get() {
-            Some(next) => (next.0)(attempt),
-            None => {
-                let successor = Arc::clone(&self.successor);
-                let going = self.foot.call(attempt.clone());
-                Box::pin(async move {
-                    let answer = going.await;
-                    let is_closed = |error: &FabricError| error.kind() == FabricErrorKind::Closed;
-                    match successor.get() {
-                        // It waited at a door that a reload has shut: nobody has it.
-                        Some(next) if answer.as_ref().is_err_and(is_closed) => {
-                            (next.0)(attempt).await
-                        }
-                        _ => answer,
-                    }
-                })
+        let mut spare = None;
+        let going = match (self.successor.get(), attempt.envelope.body.clone()) {
+            (Some(next), None) => (next.0)(attempt),
+            // The new destination may need whole messages; the source has this one still.
+            (Some(_), Some(_)) => Box::pin(std::future::ready(Err(FabricErrorKind::Closed.into()))),
+            (None, Some(body)) => Box::pin(streamed::ended(body, self.foot.call(attempt))),
+            (None, None) => {
+                spare = Some((self.successor.clone(), attempt.clone()));
+                self.foot.call(attempt)
             }
+        };
+        Relayed { going, spare }
+    }
+}
+
+/// The future of [`Relay`].
+#[must_use]
+pub(super) struct Relayed {
+    going: BoxFuture<'static, Answer>,
+    /// For a successor that comes while the attempt is on its way.
+    spare: Option<(Successor, Attempt)>,
+}
+
+impl Future for Relayed {
+    type Output = Answer;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
+        let answer = ready!(self.going.as_mut().poll(cx));
+        let is_closed = |error: &FabricError| error.kind() == FabricErrorKind::Closed;
+        if let Some((successor, attempt)) = self.spare.take()
+            && answer.as_ref().is_err_and(is_closed)
+            && let Some(next) = successor.get()
+        {
+            // It waited at a door that a reload has shut: nobody has it.
+            self.going = (next.0)(attempt);
+            return self.going.as_mut().poll(cx);
         }
+        Poll::Ready(answer)
     }
 }
 

@@ -303,6 +303,17 @@ where
         let turn = way.queue(&message.envelope);
         if self.terms.overflow == Overflow::DropOldest {
             Box::pin(Evictable::enter(Arc::clone(room), permits, message).run(inner, way, turn))
+        } else if is_free {
+            // A third of the size of the one below, and a busy route has thousands.
+            let mut inner = inner;
+            Box::pin(async move {
+                let _held = &permits;
+                std::future::poll_fn(|cx| inner.poll_ready(cx)).await?;
+                if way.is_too_late(&message.envelope) {
+                    return Ok(Outcome::Dropped(DropCause::Expired));
+                }
+                inner.call(message).await
+            })
         } else {
             Box::pin(async move {
                 let _permits = permits;

@@ -49,7 +49,7 @@ impl<S> Layer<S> for StopLayer {
 
     fn layer(&self, inner: S) -> Stop<S> {
         Stop {
-            terms: self.0.clone(),
+            terms: self.0.clone().map(Arc::new),
             inner,
         }
     }
@@ -58,7 +58,7 @@ impl<S> Layer<S> for StopLayer {
 /// Holds the route at a message that nobody takes.
 #[derive(Clone, Debug)]
 pub struct Stop<S> {
-    terms: Option<Stops>,
+    terms: Option<Arc<Stops>>,
     inner: S,
 }
 
@@ -86,7 +86,11 @@ where
 }
 
 impl Stops {
-    async fn pass<S>(self, inner: S, mut attempt: Attempt) -> Result<Outcome, FabricError>
+    async fn pass<S>(
+        self: Arc<Self>,
+        inner: S,
+        mut attempt: Attempt,
+    ) -> Result<Outcome, FabricError>
     where
         S: Service<Attempt, Response = Outcome, Error = FabricError> + Send,
         S::Future: Send + 'static,

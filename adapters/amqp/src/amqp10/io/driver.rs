@@ -359,16 +359,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Hands what came to the machine, and does what it says.
     fn receive(&mut self) {
+        let now = Instant::now();
         loop {
-            match self
-                .connection
-                .receive(&mut self.input.bytes, Instant::now())
-            {
-                Ok(Some(event)) => self.on_event(event),
+            match self.connection.receive(&mut self.input.bytes, now) {
+                Ok(Some(event)) => self.on_event(event, now),
                 Ok(None) => return,
                 Err(violation) => {
                     info!(%violation, from = %self.from, "a client broke a rule of AMQP");
-                    self.host.gate.violated(self.from.ip(), Instant::now());
+                    self.host.gate.violated(self.from.ip(), now);
                     self.refused(Refusal::Malformed);
                     self.closed.get_or_insert(Closed::Violation);
                     return;
@@ -377,13 +375,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: Event, now: Instant) {
         match event {
             Event::Login {
                 mechanism,
                 response,
             } => {
-                if !self.host.gate.may_log_in(self.from.ip(), Instant::now()) {
+                if !self.host.gate.may_log_in(self.from.ip(), now) {
                     self.refused(Refusal::Limit);
                     return self.connection.logged_in(SaslCode::SysTemp);
                 }
@@ -449,12 +447,12 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 } else if let Some(brings) = self.others.get(&link).copied() {
                     self.sort(link, brings, delivery);
                 } else if let Some(inlets) = &mut self.inlets {
-                    inlets.offer(link, delivery, Instant::now());
+                    inlets.offer(link, delivery, now);
                 }
             }
             Event::Grown(link) => {
                 if let Some(inlets) = self.inlets.as_mut().filter(|_| !self.stops) {
-                    inlets.grown(link, &mut self.connection, Instant::now());
+                    inlets.grown(link, &mut self.connection, now);
                 }
             }
             Event::Part(link, part) => {
