@@ -1,9 +1,9 @@
 //! Into a stream, with its acknowledgement as the end; and values of a bucket, which is a stream too. [nats 4] [nats 7]
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use serde_json::{Value as Json, json};
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, Reply};
@@ -124,19 +124,34 @@ fn own_id(envelope: &Envelope, subject: &Subject) -> String {
     let comes_again = envelope.source_repeats
         && session.is_some_and(|it| it.adapter == "nats")
         && of_stream.iter().all(Option::is_some);
-    let sender = session.map(|it| (&*it.listener, &*it.foreign));
-    let lane = |lane: u8| {
-        let mut hasher = DefaultHasher::new();
-        (lane, envelope.route.as_str(), subject.as_str()).hash(&mut hasher);
-        match named(MESSAGE_ID) {
-            _ if envelope.id.is_anew() => envelope.id.hash(&mut hasher),
-            Some(name) => (envelope.peer_text(), sender, name).hash(&mut hasher),
-            None if comes_again => of_stream.hash(&mut hasher),
-            None => envelope.id.hash(&mut hasher),
-        }
-        hasher.finish()
+    // A hash that the next build has too, and under which no sender can aim at the id of another one.
+    let mut hash = Sha256::new();
+    let mut add = |part: Option<&str>| {
+        let bytes = part.map_or(u64::MAX, |it| it.len() as u64);
+        hash.update(bytes.to_be_bytes());
+        hash.update(part.unwrap_or_default());
     };
-    format!("{:016x}{:016x}", lane(0), lane(1))
+    add(Some(envelope.route.as_str()));
+    add(Some(subject.as_str()));
+    match (named(MESSAGE_ID), envelope.id.is_anew()) {
+        // What one stream took as two messages is two, whatever they are called.
+        (_, false) if comes_again => of_stream.into_iter().for_each(add),
+        (Some(name), false) => {
+            add(session.and_then(|it| Some(it.principal.as_ref()?.as_str())));
+            add(envelope.peer_text().as_deref());
+            add(session.map(|it| &*it.listener));
+            add(session.map(|it| &*it.foreign));
+            add(Some(name));
+        }
+        _ => {
+            let (process, number) = envelope.id.into_parts();
+            hash.update(process.to_be_bytes());
+            hash.update(number.to_be_bytes());
+        }
+    }
+    let digest = hash.finalize();
+    let half = digest.first_chunk().copied().unwrap_or_default();
+    format!("{:032x}", u128::from_be_bytes(half))
 }
 
 /// Adds what the stream is to know.
@@ -237,10 +252,61 @@ pub(super) async fn get(api: &Api, bucket: &str, name: &Subject) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use weida_bridge::{Principal, RouteId, SessionRef};
+    use weida_core::Topic;
+
     use super::*;
 
     fn subject(text: &str) -> Subject {
         Subject::parse(text).unwrap()
+    }
+
+    /// The id of a message that its publisher calls 17.
+    fn id_of(more: impl FnOnce(&mut Envelope)) -> String {
+        let (route, topic) = (RouteId::new("jobs"), Topic::default());
+        let mut envelope = Envelope::new(route, topic, "on".into(), Instant::now());
+        envelope.meta.push(MESSAGE_ID, "17").unwrap();
+        more(&mut envelope);
+        own_id(&envelope, &Subject::parse("out.a").unwrap())
+    }
+
+    fn session(adapter: &'static str, user: Option<&str>) -> Arc<SessionRef> {
+        Arc::new(SessionRef {
+            adapter,
+            listener: "in".into(),
+            principal: user.map(Principal::user),
+            foreign: "app".into(),
+            address: None,
+        })
+    }
+
+    /// A stream has to know a repetition across an upgrade of the gateway.
+    #[test]
+    fn nats_4_every_build_gives_a_message_the_same_id() {
+        assert_eq!(id_of(|_| ()), "52800e6994575843d2c49b16dbdc1a34");
+    }
+
+    #[test]
+    fn nats_4_two_users_who_claim_one_name_have_two_ids() {
+        let of = |user| id_of(|it| it.session = Some(session("amqp", Some(user))));
+        assert_eq!(of("press"), of("press"));
+        assert_ne!(of("press"), of("oven"));
+    }
+
+    #[test]
+    fn nats_4_two_messages_of_a_stream_have_two_ids() {
+        let at = |place| {
+            id_of(|it| {
+                (it.session, it.source_repeats) = (Some(session("nats", None)), true);
+                for name in ["nats.stream", "nats.stream-seq", "nats.timestamp"] {
+                    it.meta.push(name, place).unwrap();
+                }
+            })
+        };
+        assert_eq!(at("1"), at("1"));
+        assert_ne!(at("1"), at("2"));
     }
 
     #[test]
