@@ -34,7 +34,8 @@ pub struct Envelope {
     pub trace: Option<Box<Trace>>,
     /// When its own lifetime ends.
     pub expires_at: Option<Instant>,
-    /// Cancelled when its source is gone and nobody would hear the outcome: a request ends its lifetime with that.
+    /// Cancelled when its source is gone and nobody would hear the outcome: a request ends its lifetime with that, and so does a
+    /// message that its source will bring again. It means nothing once the source has heard an outcome.
     pub abandoned: Option<CancellationToken>,
     /// What must stay in order with each other on an ordered route.
     pub ordering_key: Option<Bytes>,

@@ -43,11 +43,11 @@ pub struct DeadlineLayer {
 impl DeadlineLayer {
     /// Whether a message whose turn comes now has less time left than an attempt takes. In a queue that is longer than the timeout
     /// each message would be sent at the end of its time otherwise, and a slow destination would get none of them whole.
-    pub(super) fn is_too_late(&self, envelope: &Envelope, now: Instant) -> bool {
+    pub(super) fn is_too_late(&self, envelope: &Envelope) -> bool {
         let Some(timeout) = self.timeout else {
             return false;
         };
-        let came = envelope.received_at;
+        let (came, now) = (envelope.received_at, Instant::now());
         let latest = came + (timeout - self.stats.usual_attempt().min(timeout / 2));
         if now < latest {
             return false;
@@ -155,7 +155,9 @@ impl<F: Future<Output = Result<Outcome, FabricError>>> Timed<F> {
         if let Some(Poll::Ready(result)) = this.inner.as_pin_mut().map(|it| it.poll(cx)) {
             return Poll::Ready(result);
         }
-        let abandoned = this.abandoned.as_pin_mut();
+        // Its source has let go of what the disk has, and will not bring it again.
+        let is_kept = this.clocks.mark.is_kept();
+        let abandoned = this.abandoned.as_pin_mut().filter(|_| !is_kept);
         if abandoned.is_some_and(|it| it.poll(cx).is_ready()) {
             return Poll::Ready(Ok(this.clocks.ended(Outcome::Expired)));
         }

@@ -225,7 +225,7 @@ impl Way {
     /// Whether the message has less time left than an attempt takes: it would be cut, and the next one as well.
     pub(super) fn is_too_late(&self, envelope: &Envelope) -> bool {
         let deadline = self.deadline.get();
-        deadline.is_some_and(|it| it.is_too_late(envelope, Instant::now()))
+        deadline.is_some_and(|it| it.is_too_late(envelope))
     }
 }
 

@@ -123,20 +123,20 @@ struct MarkInner {
 
 impl Drop for MarkInner {
     fn drop(&mut self) {
-        self.leave_door(false);
+        self.leave_door(None);
     }
 }
 
 impl MarkInner {
     /// The destination took it, or it waits there no longer.
-    fn leave_door(&self, taken: bool) {
+    fn leave_door(&self, taken_at: Option<Instant>) {
         if self.at_door.load(Ordering::Relaxed)
             && self.at_door.swap(false, Ordering::Relaxed)
             && let Some(destination) = self.destination.get()
         {
-            match taken {
-                true => destination.took(),
-                false => destination.turned_away(),
+            match taken_at {
+                Some(now) => destination.took(now),
+                None => destination.turned_away(),
             }
         }
     }
@@ -181,7 +181,7 @@ impl Mark {
     /// It waits: for room, for a permit, for the destination, for a retry.
     pub fn waiting(&self) {
         if let Some(mark) = &self.0 {
-            mark.leave_door(false);
+            mark.leave_door(None);
             mark.state.store(WAITING, Ordering::Relaxed);
         }
     }
@@ -218,10 +218,11 @@ impl Mark {
     /// The destination has it, and its answer is awaited from now on.
     pub fn sent(&self) {
         if let Some(mark) = &self.0 {
-            let after = u64::try_from(mark.born.elapsed().as_millis()).unwrap_or(UNSENT - 1);
+            let now = Instant::now();
+            let after = u64::try_from((now - mark.born).as_millis()).unwrap_or(UNSENT - 1);
             mark.awaited_since.store(after, Ordering::Relaxed);
             mark.state.store(ATTEMPTING, Ordering::Relaxed);
-            mark.leave_door(true);
+            mark.leave_door(Some(now));
         }
     }
 
@@ -267,6 +268,11 @@ impl Mark {
             // Written once.
             let _: Result<(), Bytes> = mark.row.set(row);
         }
+    }
+
+    /// Whether it has such a row.
+    pub(super) fn is_kept(&self) -> bool {
+        self.0.as_ref().is_some_and(|mark| mark.row.get().is_some())
     }
 
     /// Key of its row on the disk.

@@ -197,8 +197,7 @@ impl Presence {
     }
 
     /// The destination took an attempt that waited.
-    pub(super) fn took(&self) {
-        let now = Instant::now();
+    pub(super) fn took(&self, now: Instant) {
         let quiet = self.quiet_since.swap(self.stamp(now), Ordering::Relaxed);
         self.at_door.fetch_sub(1, Ordering::Relaxed);
         let since = self.created + Duration::from_millis(quiet);

@@ -60,6 +60,31 @@ async fn gateway_9_spill_settles_a_source_from_the_disk() {
     assert_eq!(disk.rows(SPOOL).await, 0);
 }
 
+/// A queue gives up what it has waited for too long, a consumer what it has at a stop: with one word for many messages, also for those
+/// that it has acknowledged since. [amqp 9] [nats 10]
+#[tokio::test(start_paused = true)]
+async fn gateway_9_a_source_cannot_abandon_what_the_disk_has_settled() {
+    let disk = Disk::new();
+    let world = World::on(disk.store(), in_order()).await;
+    world
+        .destination
+        .otherwise(Step::After(secs(4), Outcome::Receipt));
+    let gone = CancellationToken::new();
+    let mut ends = Vec::new();
+    for payload in numbers(3) {
+        let mut envelope = sized(payload);
+        envelope.abandoned = Some(gone.clone());
+        ends.push(world.hand_in(envelope).await);
+    }
+    for end in ends {
+        assert_eq!(end.await.unwrap(), Outcome::Stored);
+    }
+    gone.cancel();
+    world.settles().await;
+    assert_eq!(world.destination.payloads(), numbers(3));
+    assert_eq!(world.parts.ledger.snapshot().delivered, 3);
+}
+
 /// Ten minutes without the destination: memory stays what it was, and everything arrives in its order, before and among what
 /// comes meanwhile. [gateway scenario 5]
 #[tokio::test(start_paused = true)]
