@@ -3,27 +3,15 @@
 //! Tags of a channel count up from 1. What is settled from the front on is one acknowledgement; what is settled behind a
 //! message that waits is acknowledged alone, so that one slow message holds no other's place.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 
 /// The unsettled deliveries of one channel. At most as many as its prefetch.
 #[derive(Debug, Default)]
 pub(crate) struct Acks {
-    /// From the oldest on that the broker still counts.
-    open: VecDeque<Place>,
-    /// Tag of the first of them.
-    first: u64,
-    /// How many are [`Place::Done`].
-    done: usize,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// On its way.
-    Waiting,
+    /// On their way.
+    waiting: BTreeSet<u64>,
     /// To be acknowledged.
-    Done,
-    /// The broker knows.
-    Told,
+    done: BTreeSet<u64>,
 }
 
 /// One `basic.ack`.
@@ -37,84 +25,36 @@ pub(crate) struct Ack {
 impl Acks {
     /// The channel delivered this tag.
     pub(crate) fn delivered(&mut self, tag: u64) {
-        if self.open.is_empty() {
-            self.first = tag;
-        }
-        // A tag that was left out belongs to nobody here.
-        while self.first + (self.open.len() as u64) < tag {
-            self.open.push_back(Place::Told);
-        }
-        self.open.push_back(Place::Waiting);
+        self.waiting.insert(tag);
     }
 
     /// It is to be acknowledged.
     pub(crate) fn done(&mut self, tag: u64) {
-        if self.set(tag, Place::Done) {
-            self.done += 1;
+        if self.waiting.remove(&tag) {
+            self.done.insert(tag);
         }
     }
 
     /// It went back; the broker has been told.
     pub(crate) fn gave_back(&mut self, tag: u64) {
-        self.set(tag, Place::Told);
-        if self.done == 0 {
-            self.forget_front();
-        }
+        self.waiting.remove(&tag);
     }
 
-    /// How many the broker still counts as ours, more or less: what is told behind one that waits is among them.
+    /// How many the broker still counts as ours.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.open.len()
+        self.waiting.len() + self.done.len()
     }
 
     /// The next acknowledgement to write.
     pub(crate) fn next(&mut self) -> Option<Ack> {
-        if self.done == 0 {
-            return None;
-        }
-        let (mut last, mut count) = (None, 0);
-        while let Some(place) = self.open.front().filter(|it| **it != Place::Waiting) {
-            if *place == Place::Done {
-                last = Some(self.first);
-                count += 1;
-            }
-            self.open.pop_front();
-            self.first += 1;
-        }
-        self.done -= count;
-        if let Some(tag) = last {
-            return Some(Ack {
-                tag,
-                multiple: count > 1,
-            });
-        }
-        let at = self.open.iter().position(|it| *it == Place::Done)?;
-        self.open[at] = Place::Told;
-        self.done -= 1;
+        let first = self.done.pop_first()?;
+        let waits = self.waiting.first().copied().unwrap_or(u64::MAX);
+        let run = self.done.extract_if(..waits, |_| true).last();
         Some(Ack {
-            tag: self.first + at as u64,
-            multiple: false,
+            tag: run.unwrap_or(first),
+            multiple: run.is_some(),
         })
-    }
-
-    fn forget_front(&mut self) {
-        while self.open.front() == Some(&Place::Told) {
-            self.open.pop_front();
-            self.first += 1;
-        }
-    }
-
-    fn set(&mut self, tag: u64, place: Place) -> bool {
-        let at = tag.checked_sub(self.first);
-        let at = at.and_then(|at| usize::try_from(at).ok());
-        match at.and_then(|at| self.open.get_mut(at)) {
-            Some(known) if *known == Place::Waiting => {
-                *known = place;
-                true
-            }
-            _ => false,
-        }
     }
 }
 
@@ -144,6 +84,18 @@ mod tests {
         assert_eq!(all(&mut acks), [(4, false)]);
         acks.gave_back(6);
         assert_eq!((acks.next(), acks.len()), (None, 0));
+    }
+
+    #[test]
+    fn amqp_10_nothing_is_kept_of_what_passes_a_slow_message() {
+        let mut acks = Acks::default();
+        acks.delivered(1);
+        for tag in 2..1000 {
+            acks.delivered(tag);
+            acks.done(tag);
+            assert_eq!(all(&mut acks), [(tag, false)]);
+        }
+        assert_eq!(acks.len(), 1);
     }
 
     proptest! {
@@ -187,7 +139,7 @@ mod tests {
                     prop_assert!(done.is_empty());
                 }
             }
-            prop_assert!(acks.len() >= waiting.len());
+            prop_assert_eq!(acks.len(), waiting.len() + done.len());
         }
     }
 }

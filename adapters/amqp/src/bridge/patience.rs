@@ -42,6 +42,12 @@ impl Patience {
         self.ages.front().map(|(since, _)| *since + self.max_hold)
     }
 
+    /// Ends them all.
+    #[cfg(feature = "amqp091")]
+    pub(super) fn end(&mut self) {
+        self.ages.drain(..).for_each(|(_, token)| token.cancel());
+    }
+
     /// Ends what has waited for too long; the youngest of an age a little early, none too late.
     pub(super) fn check_time(&mut self, now: Instant) {
         while self.next_deadline().is_some_and(|due| due <= now)

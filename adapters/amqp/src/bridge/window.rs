@@ -246,6 +246,13 @@ impl<M: Attempted> Window<M> {
     }
 }
 
+impl<M> Drop for Window<M> {
+    /// The broker delivers them again: each new channel would add its copies to those that wait in the route.
+    fn drop(&mut self) {
+        self.patience.end();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -274,6 +281,15 @@ mod tests {
             window.flies(held);
         }
         (window, Attempts::default())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn amqp_9_attempts_end_with_their_channel() {
+        let (window, _) = flown(&["a"], Instant::now());
+        let abandoned = window.flying[&1].abandoned.clone();
+        assert!(!abandoned.is_cancelled());
+        drop(window);
+        assert!(abandoned.is_cancelled());
     }
 
     /// While weida is away nothing is tried and nothing counts; then it goes on in order. [reconciled R8]
