@@ -17,6 +17,7 @@ async def prepare(client):
     stream = client.jetstream()
     await stream.add_stream(name="IN", subjects=["in.>"])
     await stream.add_stream(name="OUT", subjects=["out.>"])
+    await stream.add_stream(name="THERE", subjects=["there.>"])
     await stream.create_key_value(bucket="cfg")
 
 

@@ -29,7 +29,8 @@ ack_on = "accepted"
 [[route]]
 name = "tele"
 from = {{ weida = "/tele", pattern = "pull" }}
-to = {{ broker = "n", subject = "there.{{topic}}" }}
+to = {{ broker = "n", subject = "there.{{topic}}", expect_stream = "THERE" }}
+ack_on = "accepted"
 delivery = "at-most-once"
 ordering = "per-key"
 [[route]]
@@ -74,6 +75,7 @@ to = {{ weida = "{next}/jobs", pattern = "push" }}
 name = "tele"
 from = {{ broker = "n", subject = "tele.>" }}
 to = {{ weida = "{next}/tele", pattern = "push" }}
+ack_on = "accepted"  # without it weida promises no order (W019)
 delivery = "at-most-once"
 overflow = "drop-newest"
 ordering = "per-key"

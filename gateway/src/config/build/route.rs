@@ -157,6 +157,7 @@ fn route(
         flow,
         max_topic_bytes: limits.max_topic_bytes,
     };
+    flow::order_ends_here(view, &config, report);
     Some(BuiltRoute {
         config,
         at: view.at.clone(),
