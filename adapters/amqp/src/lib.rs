@@ -1,4 +1,5 @@
-//! AMQP for the weida gateway. Two protocols share the name and nothing else, so this crate has a tree for each:
+//! AMQP for the weida gateway. Two protocols share the name, so this crate has a tree for each. Toward brokers 1.0 dials and
+//! counts with the code of 0-9-1, and its feature brings that one along.
 //!
 //! | Question | Where | Feature |
 //! | --- | --- | --- |

@@ -6,7 +6,7 @@
 //! | Question | Where |
 //! | --- | --- |
 //! | Existing servers, dialled | [`client`] |
-//! | Which bytes? | [`codec`]; it serves tests and tools, the connections are those of async-nats |
+//! | Which bytes? | [`codec`]: subjects and headers. Its framing serves tests and tools, the connections are those of async-nats |
 //! | When is a consumer asked, and what is it told? | `state` |
 //! | Routes, names, acknowledgements across weida | `bridge` |
 //! | What does it say about itself? | [`metrics`] |

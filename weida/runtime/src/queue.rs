@@ -263,15 +263,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_close_hands_back_the_line_and_ends_its_waits() {
         let (queue, places) = crowded();
-        let waits = places.map(tokio::spawn);
+        let waits = tokio::task::JoinSet::from_iter(places);
         tokio::task::yield_now().await;
         assert_eq!(queue.close(), [0, 1, 2, 3]);
-        for wait in waits {
-            timeout(Duration::from_secs(1), wait)
-                .await
-                .unwrap()
-                .unwrap();
-        }
+        timeout(Duration::from_secs(1), waits.join_all())
+            .await
+            .unwrap();
         assert_eq!(queue.push(4).await, Err(4));
     }
 }

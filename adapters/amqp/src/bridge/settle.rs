@@ -1,11 +1,6 @@
 //! What an outcome means to the source of a message. [reconciled 3] [amqp 13]
 
-#[cfg(feature = "amqp091")]
-use weida_bridge::Reach;
 use weida_bridge::{AckOn, DropCause, FabricError, FabricErrorKind, Outcome, Refusal};
-
-#[cfg(feature = "amqp091")]
-use crate::amqp091::Fault;
 
 /// What a route asks of an outcome before its source may let go.
 #[derive(Debug, Clone, Copy)]
@@ -88,19 +83,6 @@ fn of_error(error: &FabricError) -> Verdict {
         FabricErrorKind::Timeout | FabricErrorKind::Internal => Verdict::Again,
         // The route is ending, or is no route here: whoever reads the queue next has it.
         _ => Verdict::Later,
-    }
-}
-
-/// What an error at the broker means for those who look at the route.
-#[cfg(feature = "amqp091")]
-pub(super) fn reach_of(fault: &Fault) -> Reach {
-    match fault.code() {
-        Some(404) => Reach::Broken("the broker has no such queue or exchange"),
-        Some(403) => Reach::Broken("the broker does not allow us this queue or exchange"),
-        Some(405) => Reach::Away("the queue is locked by somebody else"),
-        Some(406) => Reach::Broken("the broker has the queue or exchange with other properties"),
-        Some(_) => Reach::Away("the broker ended the channel over an error"),
-        None => Reach::Away("the broker does not answer"),
     }
 }
 

@@ -1,5 +1,7 @@
 //! The loop of one connection: reads, routes, settles and writes in one place.
 
+mod admission;
+mod attaching;
 mod others;
 
 use std::collections::BTreeMap;
@@ -15,28 +17,23 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::metrics as general;
 use weida_bridge::newcomers::Newcomer;
-use weida_bridge::{BoxFuture, Claim, Principal, SessionRef, TurnedAway};
+use weida_bridge::{BoxFuture, Principal};
 
 use self::others::Brings;
-use super::attach::{Granted, No, judge};
 use super::gate::Place;
 use super::host::Host;
 use super::input::Input;
-use super::kept::Earlier;
-use super::links::{Outs, Sends};
 use super::login;
-use super::opening::{Answer, Openings};
+use super::opening::Openings;
+use super::outs::{Outs, Sends};
 use super::seen::Seen;
 use crate::amqp10::Caller;
-use crate::amqp10::codec::{
-    Attach, Condition, DeliveryState, ErrorBody, Role, SaslCode, Target, Value,
-};
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
 use crate::amqp10::config::{AuthMethod, FULL_BYTES, HELD_BYTES, OUT_BYTES};
-use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
+use crate::amqp10::metrics::{Closed, Refusal};
 use crate::amqp10::state::{Connection, Event, LinkId, Terms};
-use crate::bridge::{Inlets, Said, Sender, Settled};
+use crate::bridge::{Inlets, Said, Settled};
 
 /// Bytes read ahead of the machine.
 const CHUNK: usize = 64 << 10;
@@ -218,7 +215,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     }
                 }
                 answer = self.openings.next() => match answer {
-                    Some(answer) => self.opened(answer),
+                    Some(answer) => self.attached(answer),
                     None => self.give_over(),
                 },
                 next = poll_fn(|cx| self.outs.poll_next(sends, cx)) => {
@@ -380,64 +377,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Login {
                 mechanism,
                 response,
-            } => {
-                if !self.host.gate.may_log_in(self.from.ip(), now) {
-                    self.refused(Refusal::Limit);
-                    return self.connection.logged_in(SaslCode::SysTemp);
-                }
-                let (host, certified) = (Arc::clone(&self.host), self.certified.clone());
-                self.login = Some(Box::pin(login::check(host, certified, mechanism, response)));
-            }
-            Event::Opened(open) => {
-                self.open_until = None;
-                self.container_id = Some(open.container_id.clone());
-                if self.host.fabric.pressure().refuses_sessions() {
-                    return self.no_room("the gateway is short of memory");
-                }
-                let caller = self.caller.get_or_insert_with(Caller::anonymous).clone();
-                if !caller.principal.is_anonymous() {
-                    self.place = self.host.gate.principal(&caller.principal);
-                    if self.place.is_none() {
-                        return self.no_room("too many connections of this client");
-                    }
-                }
-                debug!(principal = %caller.principal, claimed_id = ?Claim(&open.container_id), "open");
-                let shown = SessionRef {
-                    adapter: "amqp",
-                    listener: (*self.host.config.name).into(),
-                    principal: Some(caller.principal),
-                    foreign: (*open.container_id).into(),
-                    address: Some(self.from.to_string()),
-                };
-                self.seen = Seen::new(&self.host.fabric.roster(), shown.clone());
-                self.inlets = Some(Inlets::new(Sender {
-                    shown: Arc::new(shown),
-                    metrics: Arc::clone(&self.host.metrics),
-                    max_hold: self.host.config.max_hold,
-                }));
-            }
-            Event::Attached(link, _) if self.stops => {
-                let error = ErrorBody::new(Condition::DetachForced, "the gateway stops");
-                self.connection.refuse(link, error);
-            }
-            Event::Attached(link, attach) => {
-                let Some(caller) = &self.caller else { return };
-                match judge(&self.host, caller, &attach) {
-                    Err(no) => self.deny(link, &attach, no),
-                    Ok(granted) => {
-                        let container_id = self.container_id.as_deref().unwrap_or_default();
-                        let answer = self.openings.open(
-                            (link, attach, granted),
-                            &self.host,
-                            (&caller.principal, container_id),
-                            self.from,
-                        );
-                        if let Some(answer) = answer {
-                            self.opened(answer);
-                        }
-                    }
-                }
-            }
+            } => self.on_login(mechanism, response, now),
+            Event::Opened(open) => self.on_open(&open),
+            Event::Attached(link, attach) => self.on_attach(link, attach),
             Event::Delivered(link, delivery) => {
                 self.host.metrics.received.add(1);
                 if self.stops && !delivery.settled {
@@ -481,133 +423,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.closed.get_or_insert(Closed::Client);
             }
         }
-    }
-
-    fn logged_in(&mut self, caller: Option<Caller>) {
-        let code = match &caller {
-            Some(_) => SaslCode::Ok,
-            None => {
-                info!(from = %self.from, "a login failed");
-                self.refused(Refusal::NotAuthenticated);
-                let from = self.from.ip();
-                self.host.gate.login_failed(from, Instant::now());
-                SaslCode::Auth
-            }
-        };
-        self.caller = caller;
-        self.connection.logged_in(code);
-    }
-
-    /// Answers a link that is ours.
-    fn opened(&mut self, answer: Answer) {
-        let Answer {
-            link,
-            attach,
-            granted,
-            opened,
-        } = answer;
-        let opened = match opened {
-            Ok(opened) => opened,
-            Err(no) => return self.deny(link, &attach, no),
-        };
-        match granted {
-            Granted::In(inlet, accepted) => {
-                if let Some(inlets) = &mut self.inlets {
-                    inlets.attach(link, &inlet);
-                }
-                // We have none of its earlier deliveries, so it sends them again. [AMQP10 2.6.13]
-                let ours = attach.unsettled.map(|_| Value::Map(Vec::new()));
-                self.connection.accept_again(link, accepted, ours, false);
-                if let Some(streaming) = &inlet.streaming {
-                    self.connection.watch_above(link, streaming.above_bytes());
-                }
-            }
-            Granted::Answers(accepted) => {
-                self.others.insert(link, Brings::Answers);
-                self.connection.accept(link, accepted);
-            }
-            Granted::Relay(accepted) => {
-                self.others.insert(link, Brings::Anything);
-                self.connection.accept(link, accepted);
-            }
-            Granted::Replies(address, accepted) => {
-                self.outs.attach_replies(link, address);
-                self.connection.accept(link, accepted);
-            }
-            Granted::Out(wish, accepted) => {
-                let earlier = Earlier {
-                    unsettled: attach.unsettled.as_ref(),
-                    is_partial: attach.incomplete_unsettled,
-                    frame_bytes: self.connection.peer_frame_bytes(),
-                };
-                let reads = (wish.outlet, wish.topics);
-                let ours = self.outs.attach(link, reads, opened, earlier, &self.host);
-                self.connection
-                    .accept_again(link, accepted, ours.map, ours.is_partial);
-            }
-        }
-    }
-
-    /// Another connection has the links now that it asked for.
-    fn give_over(&mut self) {
-        for (link, by) in self.openings.taken_over() {
-            // A client that came back, or somebody with its login: whoever looks has to tell. [weida S8-35]
-            info!(from = %self.from, %by, "a link is taken over by another connection");
-            let why = "another connection took the link over";
-            let error = ErrorBody::new(Condition::Stolen, why);
-            self.connection.detach(link, Some(error));
-        }
-    }
-
-    fn deny(&mut self, link: LinkId, attach: &Attach, no: No) {
-        debug!(condition = %no.error.condition, "link refused");
-        let address = match attach.role {
-            Role::Sender => attach.target.as_ref().and_then(Target::address),
-            Role::Receiver => {
-                let source = attach.source.as_ref();
-                source.and_then(|it| it.address.as_deref())
-            }
-        };
-        self.turned_away(&no, address);
-        self.connection.refuse(link, no.error);
-    }
-
-    /// Counts that a link was refused, and tells whoever operates the process.
-    fn turned_away(&self, no: &No, address: Option<&str>) {
-        self.host.metrics.refused(no.op, no.why).add(1);
-        let op = match no.op {
-            RefusedOp::Connect => general::RefusedOp::Connect,
-            RefusedOp::Publish => general::RefusedOp::Publish,
-            RefusedOp::Subscribe => general::RefusedOp::Subscribe,
-        };
-        let caller = self.caller.as_ref();
-        self.host.fabric.turned_away(&TurnedAway {
-            principal: caller.map(|it| it.principal.to_string()),
-            foreign_id: self.container_id.as_deref().map(str::to_owned),
-            address: Some(self.from.to_string()),
-            name: address.map(str::to_owned),
-            answer: Some(no.error.condition.to_string()),
-            ..TurnedAway::new(&self.host.config.name, op, no.why.as_str())
-        });
-    }
-
-    fn refused(&self, why: Refusal) {
-        let op = general::RefusedOp::Connect;
-        self.host.fabric.turned_away(&TurnedAway {
-            address: Some(self.from.to_string()),
-            ..TurnedAway::new(&self.host.config.name, op, why.as_str())
-        });
-        let metrics = &self.host.metrics;
-        metrics.refused(RefusedOp::Connect, why).add(1);
-    }
-
-    /// The client may come again when there is room.
-    fn no_room(&mut self, why: &'static str) {
-        self.refused(Refusal::Limit);
-
-        let error = ErrorBody::new(Condition::ResourceLimitExceeded, why);
-        self.connection.close(Some(error));
-        self.closed.get_or_insert(Closed::Handshake);
     }
 
     fn settle(&mut self, settled: Settled) {

@@ -1,4 +1,18 @@
 //! Sockets of clients: accept, TLS, login, and the loop of one connection. Floor 4.
+//!
+//! ```text
+//! in:   Driver::receive ─> Inlets::offer ─> advance ─> the route ─> land ─> Driver::settle
+//! out:  the route ─> Outflow ─> Outs::poll_next ─> send ─> the client ─> Outs::settled
+//! ```
+//!
+//! | File | Job |
+//! | --- | --- |
+//! | `listener`, `socket`, `gate` | who is accepted, and how many |
+//! | `host` | what the connections of one listener share |
+//! | `driver`, `input` | the loop of one connection |
+//! | `login`, `seen` | who a client is, and how operators see it |
+//! | `attach`, `opening` | which links it gets, and what they wait for |
+//! | `outs`, `kept` | what goes out to it; what comes in is `bridge/clients/inlets.rs` |
 
 mod attach;
 mod driver;
@@ -6,10 +20,10 @@ mod gate;
 mod host;
 mod input;
 mod kept;
-mod links;
 mod listener;
 mod login;
 mod opening;
+mod outs;
 mod seen;
 mod socket;
 

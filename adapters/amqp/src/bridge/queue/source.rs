@@ -20,15 +20,16 @@ use weida_bridge::{
 };
 use weida_core::Topic;
 
-use super::names::AMQP;
 use super::properties::{Crossing, LeftOut, Spelling, of_error};
-use super::settle::{Wanted, reach_of};
+use super::reach_of;
 use super::side_publisher::SidePublisher;
-use super::window::Held;
 use crate::amqp091::{
     Answer, Attempts, BrokerMetrics, Connection, ConnectionState, Consume, Fault, NO_TEXT,
     QueueSource, Received, StreamOffset, Value,
 };
+use crate::bridge::names::AMQP;
+use crate::bridge::settle::Wanted;
+use crate::bridge::window::Held;
 use reading::{End, Reading};
 
 /// One route that reads a queue.

@@ -27,10 +27,10 @@ pub(super) use self::last_chance::is_advisory;
 
 use self::last_chance::{LookBack, Sought};
 use self::unreadable::Suspicion;
-use super::asker::{Asker, of_status};
+use super::fetcher::{Fetcher, of_status};
 use super::inlet::{Done, Inlet};
-use super::settle::{self, Wanted};
 use super::taker::Taker;
+use crate::bridge::settle::{self, Wanted};
 use crate::client::{
     AckMode, Api, Bound, End, Incoming, Line, Reader, Role, Seat, StreamOrigin, Unreadable, Wire,
     bind,
@@ -92,7 +92,7 @@ impl Consume {
         }
     }
 
-    pub(super) const fn route(&self) -> &RouteId {
+    pub(in crate::bridge) const fn route(&self) -> &RouteId {
         &self.taker.route.id
     }
 
@@ -131,7 +131,7 @@ impl Consume {
         let mut given_up = given_up.map_err(|_gone| End::LOST)?;
         self.hand.reconnected();
         seat.here();
-        let ask = Asker::new(&api, &bound, inbox)?;
+        let ask = Fetcher::new(&api, &bound, inbox)?;
         let mut pull = Pull::new(PullTerms::new(self.origin.batch), Instant::now());
         let mut progress = interval(bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);

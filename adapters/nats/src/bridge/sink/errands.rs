@@ -1,6 +1,7 @@
 //! Messages of a route that somebody answers for: a stream, a bucket, a responder. Each is on its own way.
 
 mod ask;
+mod bucket;
 mod store;
 mod tries;
 
@@ -18,9 +19,9 @@ use tracing::{debug, info};
 use weida_bridge::{Deliveries, Delivery, Envelope, Outcome, RouteId};
 
 use self::tries::Tries;
-use super::names::LastSubject;
 use super::outgoing::outgoing;
-use super::settle::told;
+use crate::bridge::names::LastSubject;
+use crate::bridge::settle::told;
 use crate::client::{Api, Broker, BrokerSink, End, Heard, Notice, Role, Seat, Target, Wire};
 use crate::metrics::{BrokerMetrics, Ended};
 
@@ -99,8 +100,8 @@ impl Errand {
                 let within = self.config.route.timeout;
                 Box::pin(ask::ask(&api.line, message, *answers, within, until)).await
             }
-            Target::Get { bucket } => Box::pin(store::get(api, bucket, &message.subject)).await,
-            Target::Put { bucket } => match store::to_key(message, bucket) {
+            Target::Get { bucket } => Box::pin(bucket::get(api, bucket, &message.subject)).await,
+            Target::Put { bucket } => match bucket::to_key(message, bucket) {
                 Ok(message) => self.store(api, metrics, envelope, message, None).await,
                 Err(outcome) => outcome,
             },
@@ -128,7 +129,7 @@ impl Errands {
         }
     }
 
-    pub(super) fn route(&self) -> &RouteId {
+    pub(in crate::bridge) fn route(&self) -> &RouteId {
         &self.errand.config.route.id
     }
 

@@ -9,12 +9,12 @@ use crate::metrics::Ended;
 use crate::state::{Ask, Pull, PullTerms, Verdict};
 
 /// How one consumer is asked for messages on one connection.
-pub(super) struct Asker {
+pub(super) struct Fetcher {
     next: Subject,
     inbox: String,
 }
 
-impl Asker {
+impl Fetcher {
     pub(super) fn new(api: &Api, bound: &Bound, inbox: String) -> Result<Self, End> {
         let next = format!("CONSUMER.MSG.NEXT.{}.{}", bound.stream, bound.name);
         Ok(Self {

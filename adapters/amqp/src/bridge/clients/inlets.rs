@@ -3,6 +3,7 @@
 //! A message waits in the lane of its link until the route is ready. The lanes are independent, and what waits holds its place
 //! in the link's credit: that is the back-pressure, and only for this link.
 
+mod address;
 mod pipes;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,23 +18,16 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tower_service::Service;
-use weida_bridge::body::Streaming;
 use weida_bridge::fabric::RouteFuture;
-use weida_bridge::{
-    Backoff, Captures, DeliveryClass, DropCause, Envelope, Fabric, FabricError, Ledger, NoAnswer,
-    Outcome, Pattern, Principal, RouteService, SessionRef,
-};
-use weida_core::Topic;
+use weida_bridge::{Backoff, DropCause, FabricError, NoAnswer, Outcome, Pattern, RouteService};
 
+pub(crate) use self::address::{Inlet, Sender};
 use self::pipes::{Pipes, Streamed};
-use super::message::{Crossing, asks, of_error, of_reply};
-use super::names::AMQP;
-use super::patience::Patience;
-use super::settle::{Verdict, Wanted, verdict};
-use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, Value};
-use crate::amqp10::config::IngressRoute;
 use crate::amqp10::state::{Delivery, LinkId};
+use crate::bridge::message::{asks, of_error, of_reply};
+use crate::bridge::patience::Patience;
+use crate::bridge::settle::{Verdict, Wanted, verdict};
 
 /// First and longest wait while weida is away. [amqp 13]
 const AWAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
@@ -44,79 +38,6 @@ const MAX_ORPHANS: usize = 1024;
 /// Messages of one lane that enter their route before other tasks have a turn. Whoever sends them on is one of those, and would
 /// begin only when a link's whole credit is in.
 const TURN: usize = 32;
-
-/// One address that clients send to.
-#[derive(Debug)]
-pub(crate) struct Inlet {
-    pub(crate) config: IngressRoute,
-    service: RouteService,
-    ledger: Arc<Ledger>,
-    /// Large bodies need not be held whole.
-    pub(crate) streaming: Option<Streaming>,
-}
-
-impl Inlet {
-    /// Takes the route's service from the fabric.
-    pub(crate) fn new(config: IngressRoute, fabric: &dyn Fabric) -> Result<Self, FabricError> {
-        let id = &config.route.id;
-        Ok(Self {
-            service: fabric.ingress(id)?,
-            ledger: fabric.ledger(id)?,
-            streaming: fabric.streaming(id),
-            config,
-        })
-    }
-
-    /// Whether a message may be lost, so that its sender need not hear of it.
-    pub(crate) fn lets_go(&self) -> bool {
-        self.config.route.delivery == DeliveryClass::AtMostOnce
-    }
-
-    /// What goes through the route; an error is the cause that ends the message.
-    fn envelope(&self, message: &Message, terms: &Sender) -> Result<Envelope, DropCause> {
-        let route = &self.config.route;
-        let now = Instant::now();
-        let mut envelope = Envelope::new(route.id.clone(), Topic::default(), Bytes::new(), now);
-        let principal = terms.shown.principal.as_ref();
-        let claims = [
-            ("gateway.principal", principal.map_or("", Principal::as_str)),
-            ("amqp.container-id", &*terms.shown.foreign),
-        ];
-        let crossing = Crossing {
-            text_body: self.config.text_body,
-            labels: if route.labels { &claims } else { &[] },
-            drop_meta: &self.config.drop_meta,
-        };
-        let left_out = crossing.fill(message, &mut envelope)?;
-        terms.metrics.reserved_meta_removed.add(left_out.reserved);
-        terms.metrics.meta_left_out.add(left_out.others);
-        if envelope.payload.len() > route.max_message_bytes {
-            return Err(DropCause::TooLarge);
-        }
-        let subject = message.properties.subject.as_deref().unwrap_or_default();
-        let user = principal.and_then(Principal::user_name);
-        let captures = Captures::new(&AMQP, "#", subject)
-            .meta(&envelope.meta)
-            .user(user);
-        let topic = route
-            .topic
-            .render(&captures)
-            .map_err(|error| error.cause())?;
-        envelope.topic = Topic::new(topic).map_err(|_too_long| DropCause::NameTooLong)?;
-        envelope.attempt = message.header.delivery_count;
-        envelope.at_most_once = self.lets_go();
-        envelope.session = Some(Arc::clone(&terms.shown));
-        Ok(envelope)
-    }
-}
-
-/// Whose messages these are.
-#[derive(Debug, Clone)]
-pub(crate) struct Sender {
-    pub(crate) shown: Arc<SessionRef>,
-    pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) max_hold: Duration,
-}
 
 /// What became of a message.
 #[derive(Debug)]

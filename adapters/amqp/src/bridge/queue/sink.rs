@@ -1,7 +1,7 @@
 //! A route to its exchange. [amqp 5.2]
 //!
-//! A message is settled by the broker's confirmation. What a channel leaves without one is published again on the next, under
-//! the message id it had: twice in the queue is possible, none is not. Requests are never asked twice.
+//! A message is settled by the broker's confirmation. On an at-least-once route what a channel leaves without one is published again
+//! on the next, under the message id it had: twice in the queue is possible, none is not. Requests are never asked twice.
 
 mod sent;
 
@@ -21,14 +21,14 @@ use weida_bridge::{
     FabricError, Outcome, Pattern, Reach, Refusal, RouteId,
 };
 
-use super::outbound::{Awaiting, answer_due, spelled};
 use super::properties::Spelling;
+use super::reach_of;
 use super::requests::Answers;
-use super::settle::reach_of;
-use super::text::unguessable;
 use crate::amqp091::{
     Answer, BrokerMetrics, Channel, Connection, ConnectionState, ExchangeSink, Fault,
 };
+use crate::bridge::outbound::{Awaiting, answer_due, spelled};
+use crate::bridge::text::unguessable;
 use sent::{Sent, refused};
 
 /// With so many messages unconfirmed the broker has work for a while, and its next word can wait.

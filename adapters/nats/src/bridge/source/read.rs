@@ -16,10 +16,10 @@ use weida_bridge::{Claim, DropCause, Outcome, Pattern, RouteId};
 
 use self::old::Old;
 use self::overrun::Overrun;
-use super::headers::from_reply;
 use super::inlet::{Done, Inlet};
-use super::settle::ServiceError;
 use super::taker::Taker;
+use crate::bridge::headers::from_reply;
+use crate::bridge::settle::ServiceError;
 use crate::client::{
     End, Heard, Incoming, Line, Notice, Outgoing, Overflow, Reader, Role, Seat, SubjectOrigin,
     Unreadable, Unsent, Wire, may_not_read,
@@ -55,7 +55,7 @@ impl Read {
         }
     }
 
-    pub(super) const fn route(&self) -> &RouteId {
+    pub(in crate::bridge) const fn route(&self) -> &RouteId {
         &self.taker.route.id
     }
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_bridge::{DropCause, RouteId};
 
-use super::asker::{Asker, of_status};
+use super::fetcher::{Fetcher, of_status};
 use super::inlet::Inlet;
 use super::taker::Taker;
 use crate::client::{Api, End, Incoming, Role, Seat, Unreadable, Wire, watch};
@@ -54,7 +54,7 @@ impl Watch {
         }
     }
 
-    pub(super) const fn route(&self) -> &RouteId {
+    pub(in crate::bridge) const fn route(&self) -> &RouteId {
         &self.taker.route.id
     }
 
@@ -77,7 +77,7 @@ impl Watch {
             .await?;
         let made = watch(&api, &self.stream, &filter, after);
         let bound = seat.attend(wire, made).await??;
-        let ask = Asker::new(&api, &bound, inbox)?;
+        let ask = Fetcher::new(&api, &bound, inbox)?;
         let mut pull = Pull::new(PullTerms::new(IN_HAND), Instant::now());
         let mut expected = 1;
         seat.here();

@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 use weida_bridge::{Envelope, Outcome, Refusal};
 
-use super::headers::from_envelope;
-use super::names::LastSubject;
+use crate::bridge::headers::from_envelope;
+use crate::bridge::names::LastSubject;
 use crate::client::{BrokerSink, Outgoing};
 
 /// The message as it is written, or what became of it at once.

@@ -1,4 +1,4 @@
-//! Into a stream, with its acknowledgement as the end; and values of a bucket, which is a stream too. [nats 4] [nats 7]
+//! Into a stream, with its acknowledgement as the end; a bucket is one too. [nats 4] [nats 7]
 
 use std::time::Duration;
 
@@ -6,21 +6,16 @@ use serde_json::{Value as Json, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
-use weida_bridge::{DropCause, Envelope, Outcome, Refusal, Reply};
+use weida_bridge::{DropCause, Envelope, Outcome, Refusal};
 
 use super::Errand;
 use crate::bridge::headers::{MESSAGE_ID, MSG_ID};
 use crate::bridge::settle::of_api_error;
-use crate::client::{
-    Api, ApiError, Outgoing, StreamTarget, Target, Unsent, code, last_value, read_ack,
-};
+use crate::client::{Api, ApiError, Outgoing, StreamTarget, Target, Unsent, code, read_ack};
 use crate::codec::{BadHeaders, Headers, Subject, matches};
 use crate::metrics::BrokerMetrics;
 
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
-const EXPECTED_REVISION: &str = "Nats-Expected-Last-Subject-Sequence";
-/// By this name a peer says which value of a key it replaces, and hears which one it got.
-const REVISION: &str = "revision";
 /// While a leader is elected nobody answers for a stream: asked again twice, after so long. [nats 7]
 const ELECTION: Duration = Duration::from_millis(250);
 
@@ -193,63 +188,6 @@ async fn publish(api: &Api, message: &Outgoing, within: Duration) -> Result<bool
     }
 }
 
-/// A message as the value of a key.
-///
-/// # Errors
-///
-/// A name that no key has.
-pub(super) fn to_key(message: Outgoing, bucket: &str) -> Result<Outgoing, Outcome> {
-    let subject = key(bucket, &message.subject)?;
-    let mut headers = Headers::new();
-    for (name, value) in message.headers.iter() {
-        let name = match name {
-            REVISION => EXPECTED_REVISION,
-            _ => name,
-        };
-        let pushed = headers.push(name, value);
-        pushed.map_err(|_| Outcome::Dropped(DropCause::MetaTooLarge))?;
-    }
-    Ok(Outgoing {
-        subject,
-        headers,
-        payload: message.payload,
-    })
-}
-
-fn key(bucket: &str, name: &Subject) -> Result<Subject, Outcome> {
-    let name = name.as_str();
-    let good = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte));
-    let subject = Subject::parse(&format!("$KV.{bucket}.{name}"));
-    match subject {
-        Ok(subject) if good && !name.starts_with('.') && !name.ends_with('.') => Ok(subject),
-        _ => Err(Outcome::Dropped(DropCause::BadName)),
-    }
-}
-
-/// The value of a key, with its revision. A key that is not there, or was deleted, is no empty value.
-pub(super) async fn get(api: &Api, bucket: &str, name: &Subject) -> Outcome {
-    let key = match key(bucket, name) {
-        Ok(key) => key,
-        Err(outcome) => return outcome,
-    };
-    let value = match last_value(api, &format!("KV_{bucket}"), &key).await {
-        Ok(value) => value,
-        Err(error) => return of_api_error(&error),
-    };
-    let headers =
-        |value: &crate::client::Value| value.headers.clone().unwrap_or_else(|_| Headers::new());
-    let Some(value) = value.filter(|value| headers(value).get("KV-Operation").is_none()) else {
-        return Outcome::Refused(Refusal::UnknownEndpoint);
-    };
-    let mut reply = Reply::default();
-    let revision = value.revision.to_string();
-    let _: Result<(), _> = reply.meta.push(REVISION, revision); // the first one fits
-    reply.payload = value.payload;
-    Outcome::Reply(Box::new(reply))
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -258,10 +196,6 @@ mod tests {
     use weida_core::Topic;
 
     use super::*;
-
-    fn subject(text: &str) -> Subject {
-        Subject::parse(text).unwrap()
-    }
 
     /// The id of a message that its publisher calls 17.
     fn id_of(more: impl FnOnce(&mut Envelope)) -> String {
@@ -307,32 +241,5 @@ mod tests {
         };
         assert_eq!(at("1"), at("1"));
         assert_ne!(at("1"), at("2"));
-    }
-
-    #[test]
-    fn nats_7_keys_are_spelled_as_buckets_allow() {
-        for (name, good) in [
-            ("a.b/c=1_-", true),
-            ("a%20b", false),
-            (".a", false),
-            ("a.", false),
-            ("\u{e4}", false),
-        ] {
-            assert_eq!(key("cfg", &subject(name)).is_ok(), good, "{name}");
-        }
-        assert_eq!(key("cfg", &subject("a.b")).unwrap().as_str(), "$KV.cfg.a.b");
-    }
-
-    #[test]
-    fn nats_7_a_revision_is_what_the_key_has_to_have() {
-        let mut message = Outgoing::new(subject("a"), "on");
-        message.headers.push("revision", "7").unwrap();
-        message.headers.push("x", "y").unwrap();
-        let put = to_key(message, "cfg").unwrap();
-        let headers: Vec<_> = put.headers.iter().collect();
-        assert_eq!(
-            headers,
-            [("Nats-Expected-Last-Subject-Sequence", "7"), ("x", "y")]
-        );
     }
 }

@@ -4,14 +4,14 @@ use tokio::time::Instant;
 use weida_bridge::fabric::Settle;
 use weida_bridge::{Outcome, Refusal};
 
-use super::names::ERROR;
 use super::properties::to_reply;
-use super::settle::of_word;
-use super::text::unguessable;
 use crate::amqp091::{
     BrokerMetrics, Channel, Consume, Consumer, Delivered, Fault, Pending, Properties, Queue,
     Received, ReplyVia, Topology, Value,
 };
+use crate::bridge::names::ERROR;
+use crate::bridge::settle::of_word;
+use crate::bridge::text::unguessable;
 
 /// RabbitMQ's name for "back to this channel": no queue is made for it.
 const DIRECT: &str = "amq.rabbitmq.reply-to";

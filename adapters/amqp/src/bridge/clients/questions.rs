@@ -8,10 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use weida_bridge::fabric::Settle;
 
-use super::message::to_outcome;
-use super::text::unguessable;
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::Message;
+use crate::bridge::message::to_outcome;
+use crate::bridge::text::unguessable;
 
 /// Requests that nobody waits for any more are looked for when so many have come.
 const SWEEP: usize = 256;

@@ -8,8 +8,8 @@ use weida_bridge::{
 };
 use weida_core::Topic;
 
-use super::headers::Crossing;
-use super::names::{LastName, NATS, is_forged};
+use crate::bridge::headers::Crossing;
+use crate::bridge::names::{LastName, NATS, is_forged};
 use crate::client::{Broker, BrokerSource, Incoming, Origin, Unreadable};
 use crate::codec::{Subject, matches};
 use crate::metrics::BrokerMetrics;

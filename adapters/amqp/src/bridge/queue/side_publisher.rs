@@ -10,8 +10,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use weida_bridge::Backoff;
 
-use super::text::unguessable;
 use crate::amqp091::{Answer, Channel, ConnectionState, Fault, Properties};
+use crate::bridge::text::unguessable;
 
 /// Longest wait for a confirmation.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(30);

@@ -8,9 +8,9 @@ use weida_bridge::{DropCause, Envelope, Meta, MetaError, MetaNames, Reply, Trace
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
-use super::names::{ERROR, PEER, VIA, is_forged};
-use super::text::{TAG, read, spell};
 use crate::amqp091::{NO_TEXT, Properties, Received, Table, Value};
+use crate::bridge::names::{ERROR, PEER, VIA, is_forged};
+use crate::bridge::text::{TAG, read, spell};
 
 const CONTENT_ENCODING: &str = "content-encoding";
 const MESSAGE_ID: &str = "message-id";

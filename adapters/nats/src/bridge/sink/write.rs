@@ -13,9 +13,9 @@ use tracing::{debug, info};
 use weida_bridge::fabric::Settle;
 use weida_bridge::{AckOn, Deliveries, Delivery, DropCause, Outcome, RouteId};
 
-use super::names::LastSubject;
 use super::outgoing::outgoing;
-use super::settle::{of_unsent, told};
+use crate::bridge::names::LastSubject;
+use crate::bridge::settle::{of_unsent, told};
 use crate::client::{
     BrokerSink, COMPLAINTS_BEHIND, End, Heard, Line, Notice, Role, Seat, Unsent, Wire,
 };
@@ -55,7 +55,7 @@ impl Write {
         }
     }
 
-    pub(super) const fn route(&self) -> &RouteId {
+    pub(in crate::bridge) const fn route(&self) -> &RouteId {
         &self.config.route.id
     }
 

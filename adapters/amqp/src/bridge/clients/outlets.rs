@@ -24,12 +24,12 @@ use weida_bridge::{
 };
 
 use super::copies::{Budget, Copier, Copies, copies};
-use super::message::of_envelope;
-use super::names::AMQP;
 use super::owed::{Owed, Said};
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Message, Value, encode_data_head};
 use crate::amqp10::config::{EgressRoute, HELD_BYTES};
+use crate::bridge::message::of_envelope;
+use crate::bridge::names::AMQP;
 
 /// First and longest wait of a message that comes back again and again.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));

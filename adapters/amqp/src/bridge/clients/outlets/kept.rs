@@ -10,7 +10,7 @@ use weida_bridge::{DropCause, Outcome, Retry};
 use super::{Outflow, lock};
 use crate::amqp10::config::{FULL_BYTES, bare};
 use crate::amqp10::termini::{Found, Termini};
-use crate::bridge::owed::Owed;
+use crate::bridge::clients::owed::Owed;
 
 /// After a store that could not be read.
 const RETRY: Duration = Duration::from_secs(1);
