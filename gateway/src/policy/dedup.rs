@@ -1,7 +1,8 @@
 //! `dedup`: a message whose id was delivered a moment ago is not delivered again (`gateway.md` 8).
 //!
 //! Its source is told what it wants to hear only when that is true: while the first message with an id is on its way, the others wait
-//! for its end, and take its place when it failed. Ids count per sender, so that nobody can silence somebody else by using up his ids.
+//! for its end, and take its place when it failed. Ids count per sender and topic, so that nobody can silence somebody else by using up
+//! his ids: behind a broker, which is one sender, topics are all that tells publishers apart.
 //! Those that wait have not reached the route's room yet and have a small one of their own; who finds it full is told "not now".
 
 use std::collections::{HashMap, VecDeque};
@@ -83,7 +84,7 @@ impl Seen {
         let sender = session.map(|it| (&it.listener, &it.principal));
         let [one, other] = self.hashers.each_ref().map(|hasher| {
             let mut hasher = hasher.build_hasher();
-            (sender, id).hash(&mut hasher);
+            (sender, envelope.topic.as_str(), id).hash(&mut hasher);
             if let Some(peer) = &envelope.peer {
                 peer.hash(&mut hasher);
             }

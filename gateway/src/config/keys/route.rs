@@ -168,7 +168,7 @@ pub(super) const ROUTE: &[Key] = &[
         "dedup",
         Kind::Table(DEDUP),
         "none",
-        "Leaves out a message whose id was delivered a moment ago; ids count per sender. While the first one is on its way up to 1024 copies (4 MiB) wait for its end, and further ones are refused (`queue_full`).",
+        "Leaves out a message whose id was delivered a moment ago; ids count per sender and topic. A sender is a key, a login or a whole broker. While the first one is on its way up to 1024 copies (4 MiB) wait for its end, and further ones are refused (`queue_full`).",
     ),
     now(
         "tenant",

@@ -228,6 +228,21 @@ fn remembering() -> Setup {
     }
 }
 
+/// Two publishers behind one broker, who both count from one.
+#[tokio::test(start_paused = true)]
+async fn gateway_8_an_id_under_another_topic_is_another_message() {
+    let world = remembers();
+    for (topic, end) in [
+        ("a", Outcome::Receipt),
+        ("b", Outcome::Receipt),
+        ("a", Outcome::Filtered),
+    ] {
+        let mut envelope = with_id("1", "x");
+        envelope.topic = topic.try_into().unwrap();
+        assert_eq!(world.hand_in(envelope).await.await.unwrap(), end);
+    }
+}
+
 /// An id that was delivered is not delivered again while it is remembered, and its source hears "done" each time.
 #[tokio::test(start_paused = true)]
 async fn gateway_8_a_known_id_is_left_out() {
