@@ -99,6 +99,7 @@ fn source(route: &RouteConfig, end: &NodeEnd) -> NodeSource {
             | DeadLetterTo::Discard
             | DeadLetterTo::Route => DeadLetter::Route,
         },
+        stops_at_oversize: route.dead_letter.to == DeadLetterTo::Stop,
         text_body: end.text_body,
         drop_meta: route.transform.drop_meta.clone(),
         ..NodeSource::new(route.route.clone(), &end.broker, &end.address)

@@ -127,8 +127,10 @@ impl DeadEnd {
             halt.stop(&why);
             halt.goes_on().await;
             return match cause {
-                // It stayed at its source, and has another try.
-                DropCause::AttemptsExhausted => Err(FabricErrorKind::Away.into()),
+                // It stayed at its source, or with the durable link that refused it, and has another try.
+                DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
+                    Err(FabricErrorKind::Away.into())
+                }
                 // It would stop the route for ever: it can't enter it, however often it comes.
                 _ => result,
             };

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use weida_amqp::amqp10::client::{DeadLetter, NodeSource};
 use weida_amqp::amqp10::codec::{DeliveryState, ReceiverSettleMode, Role, SenderSettleMode};
+use weida_amqp::amqp10::state::Event;
 use weida_bridge::{
     AckOn, DeliveryClass, DropCause, FabricErrorKind, MemoryFabric, Outcome, Pattern, Reach,
     Refusal,
@@ -258,12 +259,7 @@ async fn amqp_16_a_stop_finishes_what_was_begun() {
     assert_eq!(peer.outcome(begun).await, DeliveryState::Accepted);
     let fabric = world.fabric.clone();
     let stopped = world.stop();
-    let ends = async {
-        while !matches!(
-            peer.event().await,
-            weida_amqp::amqp10::state::Event::Closed(_)
-        ) {}
-    };
+    let ends = async { while !matches!(peer.event().await, Event::Closed(_)) {} };
     tokio::join!(stopped, ends);
     assert_eq!(
         fabric.reach_of("in"),
@@ -289,6 +285,27 @@ async fn amqp_n21_a_message_beyond_measure_is_rejected_and_holds_up_nobody() {
     let id = peer.send(link, &message("a", "good")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     assert_eq!((probe.seen(), world.fabric.buried().len()), (1, 0));
+    drop(peer);
+    world.stop().await;
+}
+
+/// Unless its route would rather stand still.
+#[tokio::test]
+async fn amqp_n21_a_route_that_stops_leaves_it_at_the_broker() {
+    let fabric = MemoryFabric::new();
+    let _probe = fabric.add_ingress("in", Outcome::Receipt);
+    let broker = Broker::start().await;
+    let stops = NodeSource {
+        stops_at_oversize: true,
+        ..source(Pattern::Push)
+    };
+    let world = World::start(fabric, &broker, vec![stops], vec![]);
+    let mut peer = broker.accept().await;
+    let (link, _) = peer.attached().await;
+    peer.send_bytes(link, vec![0; 129 << 20].into()).await;
+    while let Some(event) = peer.next().await {
+        assert!(!matches!(event, Event::Settled(..)), "{event:?}");
+    }
     drop(peer);
     world.stop().await;
 }

@@ -411,6 +411,7 @@ async fn gateway_2_5_what_cannot_enter_a_route_stops_it() {
     let too_large = DropCause::TooLarge;
     for (cause, expected) in [
         (DropCause::AttemptsExhausted, Err(FabricErrorKind::Away)),
+        (DropCause::RefusedByDestination, Err(FabricErrorKind::Away)),
         (too_large, Ok(Outcome::Dropped(too_large))),
     ] {
         let end = DeadEnd::Stop(Arc::clone(&halt));

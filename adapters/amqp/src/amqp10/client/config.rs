@@ -116,6 +116,9 @@ pub struct NodeSource {
     pub max_attempts: u32,
     /// What becomes of poison.
     pub dead_letter: DeadLetter,
+    /// A message above 128 MiB, which is never held and so can be no dead letter, stops the route and stays at the broker. Default
+    /// false: it is rejected. (Named loss N21.)
+    pub stops_at_oversize: bool,
     /// A body that is one string or binary value is taken as it reads, not as it is encoded. Default false.
     pub text_body: bool,
     /// Application properties that stay behind. With any, those beyond the bound stay behind too instead of ending the message.
@@ -136,6 +139,7 @@ impl NodeSource {
             max_hold: Duration::from_secs(600),
             max_attempts: 16,
             dead_letter: DeadLetter::Route,
+            stops_at_oversize: false,
             text_body: false,
             drop_meta: MetaNames::default(),
         }

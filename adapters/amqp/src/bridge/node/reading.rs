@@ -336,9 +336,14 @@ impl<'a> Reading<'a> {
             _ => reader.attempts.before(&held.message) + 1,
         };
         warn!(route = %reader.id(), %cause, attempts, "a message cannot be delivered");
-        match reader.config.dead_letter {
+        let is_held = held.message.delivery.passed_over_bytes.is_none();
+        let rule = match reader.config.stops_at_oversize && !is_held {
+            true => &DeadLetter::Stop,
+            false => &reader.config.dead_letter,
+        };
+        match rule {
             // Nothing can be kept of one that was never held.
-            DeadLetter::Route if held.message.delivery.passed_over_bytes.is_none() => {
+            DeadLetter::Route if is_held => {
                 let called = reader.fabric.bury(reader.remains(&held.message), cause);
                 self.flights.push(Flight {
                     tag: held.tag,
