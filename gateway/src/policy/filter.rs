@@ -1,6 +1,7 @@
 //! Between observe and deadline: what is decided from the message alone, before any queue: loops, size, `where`, `set`.
 //!
-//! Pure and synchronous. A message that ends here costs no room, no permit and no wake-up.
+//! Pure and synchronous. A message that ends here costs no room, no permit and no wake-up. One that has no name or too many headers
+//! for the route is a dead letter where its source is a broker that would forget it; that source's window bounds them.
 
 use std::future::{Ready, ready};
 use std::sync::Arc;
@@ -11,17 +12,20 @@ use tokio::time::Instant;
 use tower_layer::Layer;
 use tower_service::Service;
 use weida_bridge::{
-    Captures, DropCause, Envelope, FabricError, GatewayId, Looped, NameError, Outcome, Refusal,
-    Template, WEIDA,
+    BoxFuture, Captures, DropCause, Envelope, FabricError, GatewayId, Looped, NameError, Outcome,
+    Refusal, Template, WEIDA,
 };
 use weida_core::Topic;
 use weida_core::topic::MAX_TOPIC_BYTES;
 
+use super::dead::DeadEnd;
 use super::flow::Flow;
 use super::message::Message;
 use super::spelling::NatsNames;
 use super::stats::{LoopKind, RouteStats};
 use crate::config::valid::{Condition, Transform};
+
+type Answer = Result<Outcome, FabricError>;
 
 /// The rules of one route.
 #[derive(Debug)]
@@ -188,14 +192,19 @@ fn holds(condition: &Condition, envelope: &Envelope) -> bool {
 
 /// Builds [`FilterTransform`] services.
 #[derive(Clone, Debug)]
-pub struct FilterLayer(pub Arc<Rules>);
+pub struct FilterLayer {
+    /// What is asked of a message, and done to it.
+    pub rules: Arc<Rules>,
+    /// Where one goes that does not fit them, unless its source sees to that.
+    pub dead_end: Option<DeadEnd>,
+}
 
 impl<S> Layer<S> for FilterLayer {
     type Service = FilterTransform<S>;
 
     fn layer(&self, inner: S) -> FilterTransform<S> {
         FilterTransform {
-            rules: Arc::clone(&self.0),
+            terms: Arc::new(self.clone()),
             inner,
         }
     }
@@ -204,7 +213,7 @@ impl<S> Layer<S> for FilterLayer {
 /// Applies [`Rules`].
 #[derive(Clone, Debug)]
 pub struct FilterTransform<S> {
-    rules: Arc<Rules>,
+    terms: Arc<FilterLayer>,
     inner: S,
 }
 
@@ -214,17 +223,25 @@ where
 {
     type Response = Outcome;
     type Error = FabricError;
-    type Future = Either<Ready<Result<Outcome, FabricError>>, S::Future>;
+    type Future = Either<Either<Ready<Answer>, BoxFuture<'static, Answer>>, S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
         self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, mut message: Message) -> Self::Future {
+        use DropCause::{BadName, MetaTooLarge, NameTooLong};
         let now = message.mark.born().unwrap_or_else(Instant::now);
-        match self.rules.apply(&mut message.envelope, now) {
-            Ok(()) => Either::Right(self.inner.call(message)),
-            Err(outcome) => Either::Left(ready(Ok(outcome))),
-        }
+        let Err(outcome) = self.terms.rules.apply(&mut message.envelope, now) else {
+            return Either::Right(self.inner.call(message));
+        };
+        Either::Left(match (&self.terms.dead_end, outcome) {
+            (Some(end), Outcome::Dropped(cause @ (BadName | NameTooLong | MetaTooLarge)))
+                if message.envelope.source_repeats =>
+            {
+                Either::Right(Box::pin(end.clone().bury(message.envelope, cause)))
+            }
+            (_, outcome) => Either::Left(ready(Ok(outcome))),
+        })
     }
 }

@@ -127,6 +127,8 @@ pub struct Terms {
     pub stores_all: bool,
     /// Where a message goes that nobody takes.
     pub dead_end: DeadEnd,
+    /// The source is a broker that forgets what the rules end. Clients are told instead, and AMQP sources make the dead letter themselves.
+    pub source_forgets: bool,
     /// Life of a message in the gateway.
     pub timeout: Option<Duration>,
     /// The clock runs on while the destination is away.
@@ -196,6 +198,10 @@ impl Terms {
                     DeadEnd::Discard
                 }
             },
+            source_forgets: matches!(
+                config.from.foreign(),
+                Some(ForeignEnd::Nats(_) | ForeignEnd::Broker(_))
+            ),
             timeout: config.route.timeout,
             runs_while_away: is_exchange,
             at_most_once,
@@ -323,12 +329,19 @@ where
         .layer(PauseLayer(Arc::clone(&parts.pause)))
         .layer(detach(parts, true))
         .layer(observe(parts, terms, true))
-        .layer(FilterLayer(Arc::clone(&terms.rules)))
+        .layer(filter(terms))
         .layer(DedupLayer(terms.flow.seen.clone()))
         .layer(ShareLayer)
         .layer(SpillLayer(spill))
         .service(below(terms.overflow, &dead));
     RouteService::from_boxed(stack)
+}
+
+fn filter(terms: &Terms) -> FilterLayer {
+    FilterLayer {
+        rules: Arc::clone(&terms.rules),
+        dead_end: terms.source_forgets.then(|| terms.dead_end.clone()),
+    }
 }
 
 fn detach(parts: &RouteParts, waits: bool) -> DetachLayer {
@@ -372,7 +385,7 @@ where
         .layer(PauseLayer(Arc::clone(&parts.pause)))
         .layer(detach(parts, false))
         .layer(observe(parts, terms, false))
-        .layer(FilterLayer(Arc::clone(&terms.rules)))
+        .layer(filter(terms))
         .layer(DedupLayer(terms.flow.seen.clone()))
         .service(foot);
     RouteService::from_boxed(stack)

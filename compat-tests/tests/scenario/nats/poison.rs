@@ -6,6 +6,33 @@ use weida_testkit::{NatsServer, NatsVersion};
 use super::Other;
 use crate::world::{Gateway, admin_port};
 
+/// From stream `IN` to `OUT`, with dead letters in `DEAD`.
+async fn gateway(server: &NatsServer, more: &str) -> Gateway {
+    Gateway::run(&format!(
+        r##"
+[gateway]
+data_dir = "data"
+[[broker]]
+name = "n"
+protocol = "nats"
+url = "{}"
+[[route]]
+name = "jobs"
+from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
+to = {{ broker = "n", subject = "out.{{rest}}", expect_stream = "OUT" }}
+ack_on = "accepted"
+retry = {{ backoff_min = "10ms", backoff_max = "20ms" }}
+dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream = "DEAD" }}, max_attempts = 3 }}
+{more}
+[admin]
+bind = "127.0.0.1:{}"
+"##,
+        server.url(),
+        admin_port()
+    ))
+    .await
+}
+
 /// Every hundredth message finds its place taken, each time it is tried: it is a dead letter that says why, and the others go on.
 #[tokio::test(flavor = "multi_thread")]
 async fn nats_19_n08_poison_is_kept_aside_with_its_reason() {
@@ -28,28 +55,7 @@ async fn nats_19_n08_poison_is_kept_aside_with_its_reason() {
         };
         other.keep_once(&subject, &number.to_string()).await;
     }
-    let gateway = Gateway::run(&format!(
-        r##"
-[gateway]
-data_dir = "data"
-[[broker]]
-name = "n"
-protocol = "nats"
-url = "{}"
-[[route]]
-name = "jobs"
-from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
-to = {{ broker = "n", subject = "out.{{rest}}", expect_stream = "OUT" }}
-ack_on = "accepted"
-retry = {{ backoff_min = "10ms", backoff_max = "20ms" }}
-dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream = "DEAD" }}, max_attempts = 3 }}
-[admin]
-bind = "127.0.0.1:{}"
-"##,
-        server.url(),
-        admin_port()
-    ))
-    .await;
+    let gateway = gateway(&server, "").await;
     let poison = MESSAGES / 100;
     other.keeps("DEAD", poison).await;
     other.keeps("OUT", MESSAGES - poison + 1).await;
@@ -75,5 +81,30 @@ bind = "127.0.0.1:{}"
     }
     let terminated = r#"weida_gateway_nats_terminated_total{broker="n"}"#;
     gateway.metric_reaches(terminated, 4.0).await;
+    gateway.law_holds().await;
+}
+
+/// The route's own rules end it, before any destination is asked.
+#[tokio::test(flavor = "multi_thread")]
+async fn nats_4_a_message_without_its_key_is_a_dead_letter() {
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let other = Other::at(&server).await;
+    for (stream, subjects) in [("IN", "in.>"), ("OUT", "out.>"), ("DEAD", "dead.>")] {
+        other.stream(stream, &[subjects]).await;
+    }
+    other.keep_once("in.a", "whose?").await;
+    let gateway = gateway(&server, "ordering = 'per-key'\nkey = '{meta.customer}'").await;
+    other.keeps("DEAD", 1).await;
+    let letter = other.all("DEAD", 1).await.remove(0);
+    assert_eq!(letter.payload, "whose?");
+    assert_eq!(
+        letter
+            .headers
+            .unwrap()
+            .get("Weida-Reason")
+            .unwrap()
+            .as_str(),
+        "bad_name"
+    );
     gateway.law_holds().await;
 }

@@ -398,6 +398,7 @@ pub(super) fn terms(setup: &Setup, parts: &RouteParts) -> Terms {
         overflow: setup.overflow,
         spill_bytes: setup.bytes,
         stores_all: setup.stores_all,
+        source_forgets: false,
         dead_end: match &parts.kept.letters {
             _ if setup.stops => DeadEnd::Stop(Arc::clone(&parts.kept.halt)),
             _ if setup.returns => DeadEnd::Source,
