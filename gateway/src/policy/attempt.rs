@@ -4,11 +4,12 @@
 //! outcome, which is neither success nor failure [weida TX-13], and the retries must see that as a value.
 //!
 //! The clock is that of the destination's answer. While a destination takes no more than it has, nothing was sent: the message
-//! waits, however long, and that is the back-pressure of a slow one.
+//! waits, however long, and that is the back-pressure of a slow one. Nor is a destination silent that still answers what was sent before:
+//! copies of everything that it has would stand in the same line, and soon it would get nothing else.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ use weida_bridge::{FabricError, Outcome};
 
 use super::message::{Attempt, Mark};
 use super::stats::{RetryCause, RouteStats};
+
+/// Messages that are sent within this time may be read in any order.
+const TOGETHER: Duration = Duration::from_millis(10);
 
 /// Builds [`AttemptTimeout`] services.
 #[derive(Clone, Debug)]
@@ -37,16 +41,45 @@ impl<S> Layer<S> for AttemptTimeoutLayer {
 
     fn layer(&self, inner: S) -> AttemptTimeout<S> {
         AttemptTimeout {
-            terms: Arc::new(self.clone()),
+            terms: Arc::new(Terms {
+                layer: self.clone(),
+                heard: Mutex::default(),
+            }),
             inner,
         }
+    }
+}
+
+/// What the attempts of one route share.
+#[derive(Debug)]
+struct Terms {
+    layer: AttemptTimeoutLayer,
+    heard: Mutex<Option<Heard>>,
+}
+
+/// The last message that arrived.
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    sent: Instant,
+    answered: Instant,
+}
+
+impl Terms {
+    fn heard(&self) -> MutexGuard<'_, Option<Heard>> {
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Since when it may be the turn of what was `sent` then. Answers to later messages excuse nothing, so every wait has an end.
+    fn due_since(&self, sent: Instant) -> Instant {
+        let earlier = self.heard().filter(|it| it.sent <= sent + TOGETHER);
+        earlier.map_or(sent, |it| it.answered.max(sent))
     }
 }
 
 /// Cuts an attempt that takes too long and says that its outcome is unknown.
 #[derive(Clone, Debug)]
 pub struct AttemptTimeout<S> {
-    terms: Arc<AttemptTimeoutLayer>,
+    terms: Arc<Terms>,
     inner: S,
 }
 
@@ -69,7 +102,11 @@ where
             terms: Arc::clone(&self.terms),
             mark: attempt.mark.clone(),
             begun,
-            silence: self.terms.limit.map(|limit| sleep_until(begun + limit)),
+            silence: self
+                .terms
+                .layer
+                .limit
+                .map(|limit| sleep_until(begun + limit)),
             inner: self.inner.call(attempt),
         }
     }
@@ -84,7 +121,7 @@ pin_project! {
         inner: F,
         #[pin]
         silence: Option<Sleep>,
-        terms: Arc<AttemptTimeoutLayer>,
+        terms: Arc<Terms>,
         mark: Mark,
         begun: Instant,
     }
@@ -94,15 +131,20 @@ impl<F> Attempted<F> {
     /// Ready when the destination has had the attempt for the whole limit.
     fn poll_cut(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        let Some((mut silence, limit)) = this.silence.as_pin_mut().zip(this.terms.limit) else {
+        let Some((mut silence, limit)) = this.silence.as_pin_mut().zip(this.terms.layer.limit)
+        else {
             return Poll::Pending;
         };
         loop {
             ready!(silence.as_mut().poll(cx));
-            this.terms.stats.silence(this.terms.started.elapsed());
+            this.terms
+                .layer
+                .stats
+                .silence(this.terms.layer.started.elapsed());
             // Looked at only now, so that an attempt costs one timer.
             let now = Instant::now();
-            let until = this.mark.awaited_since().unwrap_or(now) + limit;
+            let sent = this.mark.awaited_since().unwrap_or(now);
+            let until = this.terms.due_since(sent) + limit;
             if until <= now {
                 return Poll::Ready(());
             }
@@ -123,11 +165,17 @@ impl<F: Future<Output = Result<Outcome, FabricError>>> Future for Attempted<F> {
                 Ok(Outcome::Indeterminate)
             }
         };
-        let (stats, now) = (&self.terms.stats, Instant::now());
+        let (stats, now) = (&self.terms.layer.stats, Instant::now());
         stats.attempt(now - self.begun);
         // Not the wait for a destination that took nothing: that says nothing about the next message.
         if let Some(sent) = self.mark.awaited_since() {
             stats.answered(now - sent);
+            if matches!(&result, Ok(outcome) if outcome.reached().is_some()) {
+                *self.terms.heard() = Some(Heard {
+                    sent,
+                    answered: now,
+                });
+            }
         }
         if matches!(result, Ok(Outcome::Indeterminate)) {
             self.mark.outcome_unknown();

@@ -34,6 +34,7 @@ fn pushed(rest: &str) -> String {
 name = "r"
 from = {{ listen = "a", filter = "plant/+/#" }}
 to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{rest}}" }}
+ack_on = "receipt"
 {rest}
 "##
     )

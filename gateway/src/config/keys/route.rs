@@ -78,7 +78,7 @@ pub(super) const ROUTE: &[Key] = &[
         "attempt_timeout",
         Kind::Duration(1, HOUR),
         "`\"2s\"`; `\"30s\"` for the confirmation of an AMQP broker",
-        "How long a destination that has a message may take to answer; then it is tried again.",
+        "How long a destination that has a message may take to answer; then it is tried again. For a weida peer the time begins anew whenever it answers an earlier message.",
     ),
     now(
         "in_flight",

@@ -327,3 +327,44 @@ async fn gateway_rule_6_retrying_is_counted_while_it_waits() {
     end.await.unwrap();
     assert_eq!(world.parts.stats.retrying(), 0);
 }
+
+fn impatient() -> World {
+    World::new(Setup {
+        attempt_timeout: Some(secs(2)),
+        in_flight: 32,
+        messages: 32,
+        ..Setup::default()
+    })
+}
+
+/// It has twenty at once, and needs a second for each.
+#[tokio::test(start_paused = true)]
+async fn gateway_9_a_destination_that_works_through_its_line_gets_no_copies() {
+    let world = impatient();
+    let mut ends = Vec::new();
+    for place in 1..=20 {
+        world
+            .destination
+            .then(Step::After(secs(place), Outcome::Accepted));
+        ends.push(world.hand_in(message("job")).await);
+    }
+    for end in ends {
+        assert_eq!(end.await.unwrap(), Outcome::Accepted);
+    }
+    assert_eq!(world.destination.payloads().len(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_9_answers_to_later_messages_excuse_no_silence() {
+    let world = impatient();
+    world
+        .destination
+        .then(Step::After(secs(3600), Outcome::Receipt));
+    let _end = world.hand_in(message("overlooked")).await;
+    for _ in 0..4 {
+        tokio::time::sleep(secs(1)).await;
+        assert_eq!(world.send("later").await, Outcome::Receipt);
+    }
+    let seen = world.destination.payloads();
+    assert_eq!(seen.iter().filter(|it| *it == "overlooked").count(), 2);
+}
