@@ -159,6 +159,7 @@ metrics! {
     BROKER_SEND_WINDOW: Gauge "broker_send_window" [BROKER] "Messages the broker allows to be unanswered.";
 
     PEER_CONNECTIONS: Gauge "peer_connections" [DIRECTION] "Connections to weida peers.";
+    PEER_ARRIVALS_LOST: Counter "peer_arrivals_lost_total" [] "Transfers of peers that have gone, given up in front of a full route.";
     PEER_STREAMS: Gauge "peer_streams" [DIRECTION] "Open streams of weida peers.";
     QUIC_PACKETS_LOST: Counter "quic_packets_lost_total" [DIRECTION] "Packets that loss detection gave up.";
     QUIC_UDP_BYTES: Counter "quic_udp_bytes_total" [DIRECTION] "Bytes of UDP payload.";

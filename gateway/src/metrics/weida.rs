@@ -87,6 +87,10 @@ pub(super) fn transport(page: &mut Page, state: &State) {
         let now = Value::Gauge(sums.connections as f64);
         page.put(names::PEER_CONNECTIONS, &labels, now);
     }
+    let given_up = state
+        .runtime()
+        .map_or(0, ::weida::Runtime::given_up_arrivals);
+    page.put(names::PEER_ARRIVALS_LOST, &[], Value::Counter(given_up));
     let mut counter = |metric: Metric, direction, of: fn(&DirectionTotals) -> u64| {
         let sum = both.iter().map(|(_, sums)| of(sums)).sum();
         page.put(metric, &[("direction", direction)], Value::Counter(sum));

@@ -154,8 +154,12 @@ impl Scope {
     /// Collects finished tasks until none is left or the limit passes.
     pub(crate) async fn wait_within(&mut self, limit: Duration) {
         let exec = self.exec.clone();
-        let all = async { while self.tasks.join_next().await.is_some() {} };
-        exec.timeout(limit, all).await;
+        exec.timeout(limit, self.wait()).await;
+    }
+
+    /// Collects finished tasks until none is left.
+    pub(crate) async fn wait(&mut self) {
+        while self.tasks.join_next().await.is_some() {}
     }
 
     /// Like [`Scope::wait_within`], then aborts the rest and returns how many

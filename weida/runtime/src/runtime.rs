@@ -1,6 +1,7 @@
 //! The process-level container: where everything starts and ends.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -68,6 +69,16 @@ impl Runtime {
     /// Outgoing transfers reset because their deadline passed.
     pub fn expired_transfers(&self) -> u64 {
         self.shared().expired()
+    }
+
+    /// Arrivals of lost connections that found no room in their endpoint's queue
+    /// within 10 s, although their senders may have a receipt. That happens only
+    /// while many lost connections wait already: half of
+    /// [`max_connections_per_peer`](RuntimeConfig::max_connections_per_peer), or of
+    /// `max_connections` if that is less. Those wait as long as it takes. Numbered
+    /// arrivals always have the 10 s, and are not counted here. `[weida TX-10, INV-3]`
+    pub fn given_up_arrivals(&self) -> u64 {
+        self.shared().given_up.load(Ordering::Relaxed)
     }
 
     /// Bodies that an outbox took and gave up, over all endpoints, those that were

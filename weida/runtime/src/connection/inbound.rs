@@ -12,6 +12,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -28,9 +29,9 @@ use crate::local::unix::{Group, Inbound};
 use crate::transport;
 
 /// How long arrivals of a lost connection may wait for room in the queue of a
-/// living endpoint before they are given up. They keep the connection's place
-/// until then, so that connections that come and go cannot pile them up.
-/// `[weida INV-3]`
+/// living endpoint before they are given up, unless the connection may linger. They
+/// keep its place until then, so that connections that come and go cannot pile
+/// them up. `[weida INV-3]`
 const DELIVER_AFTER_LOSS: Duration = Duration::from_secs(10);
 
 /// How long the HELLO of a lost connection may take to be read.
@@ -75,12 +76,23 @@ pub(super) async fn serve(connection: Connection, begun: Option<hello::Begun>) {
     }
     connection.shared().untrack(&connection);
     backlog.hand_over(&mut scope);
-    let cut = scope.finish_within(DELIVER_AFTER_LOSS).await;
-    if cut > 0 {
-        tracing::warn!(connection = %connection.id(), cut, "arrivals given up after the loss");
-    }
+    deliver_the_rest(&connection, scope).await;
     if let Some(sequence) = connection.sequence() {
         sequence.release_all(&connection);
+    }
+}
+
+/// Waits for the arrivals of a lost connection, whose sender may have their receipts.
+async fn deliver_the_rest(connection: &Connection, mut scope: Scope) {
+    let shared = connection.shared();
+    scope.wait_within(DELIVER_AFTER_LOSS).await;
+    if let Ok(_lingers) = shared.lingering.try_acquire() {
+        shared.stop.run_until_cancelled(scope.wait()).await;
+    }
+    let cut = scope.finish_within(Duration::ZERO).await;
+    if cut > 0 {
+        shared.given_up.fetch_add(cut as u64, Ordering::Relaxed);
+        tracing::warn!(connection = %connection.id(), cut, "arrivals given up after the loss");
     }
 }
 

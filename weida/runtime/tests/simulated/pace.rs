@@ -56,3 +56,26 @@ async fn fc_4_what_waits_for_a_reader_has_no_task_and_keeps_its_turn() {
         assert_eq!(soon(transfer.collect(500)).await.unwrap(), body(number));
     }
 }
+
+/// Senders come, get their receipts and go. The queue takes 256, and 32 connections linger.
+#[tokio::test(start_paused = true)]
+async fn tx_10_what_a_sender_left_waits_for_its_reader_or_is_counted() {
+    let world = World::start(3).await;
+    let puller = world.listener().puller("/push").unwrap();
+    for pushes in [256].into_iter().chain([2; 33]) {
+        let (runtime, _) = world.client();
+        let pusher = runtime.pusher(Trust::by_address());
+        soon(pusher.connect(&world.url("/push"))).await.unwrap();
+        for _ in 0..pushes {
+            soon(pusher.send(b"job")).await.unwrap();
+        }
+        sleep(Duration::from_secs(1)).await;
+        soon(runtime.shutdown()).await;
+    }
+    sleep(Duration::from_secs(3600)).await;
+    assert_eq!(world.runtime().given_up_arrivals(), 2);
+    for _ in 0..256 + 2 * 32 {
+        let transfer = soon(puller.recv()).await.unwrap();
+        assert_eq!(soon(transfer.collect(3)).await.unwrap(), b"job");
+    }
+}

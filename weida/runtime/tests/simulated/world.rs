@@ -65,6 +65,10 @@ impl World {
         soon(runtime.shutdown()).await;
     }
 
+    pub(crate) fn runtime(&self) -> &Runtime {
+        &self.server.as_ref().unwrap().0
+    }
+
     pub(crate) fn listener(&self) -> &Listener {
         &self.server.as_ref().unwrap().1
     }
