@@ -304,7 +304,7 @@ where
         if self.terms.overflow == Overflow::DropOldest {
             Box::pin(Evictable::enter(Arc::clone(room), permits, message).run(inner, way, turn))
         } else if is_free {
-            // A third of the size of the one below, and a busy route has thousands.
+            // Without the room for a lane and a pace that the one below carries: a busy route has thousands.
             let mut inner = inner;
             Box::pin(async move {
                 let _held = &permits;

@@ -1,6 +1,6 @@
 //! Between observe and deadline: what is decided from the message alone, before any queue: loops, size, `where`, `set`.
 //!
-//! Pure and synchronous. A message that ends here costs no room, no permit and no wake-up. One that has no name or too many headers
+//! The rules are pure. A message that ends here costs no room, no permit and no wake-up. One that has no name or too many headers
 //! for the route is a dead letter where its source is a broker that would forget it; that source's window bounds them.
 
 use std::future::{Ready, ready};
