@@ -1,10 +1,10 @@
-# The gateway alone: one static binary and the public certificate authorities. No shell, no package manager.
+# The gateway image: one static binary and the public CA certificates, without a shell.
 #
 #   docker build -f docker/Dockerfile -t weida-gateway:local .
 #
-# `docker/build` makes the same image from a binary that cargo has built outside.
+# `docker/build` builds the same image from a binary compiled on the host.
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
-# The toolchain of the image as it is: rust-toolchain.toml asks for lints too, which would have to be fetched.
+# Overrides rust-toolchain.toml, which would make rustup download clippy and rustfmt.
 ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /source
 COPY . .
@@ -19,14 +19,14 @@ FROM scratch
 ARG VERSION=0.2.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="weida-gateway" \
-      org.opencontainers.image.description="Joins MQTT, AMQP, NATS and ZeroMQ to weida, beside the brokers that are there" \
+      org.opencontainers.image.description="Routes messages between MQTT, AMQP, NATS, ZeroMQ and weida" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
-# With it come /var/lib/weida-gateway, where any user may write, and /etc/weida-gateway, where the configuration is mounted.
+# Includes /var/lib/weida-gateway (writable by any user) and /etc/weida-gateway (configuration).
 COPY --from=binary /image/ /
 VOLUME /var/lib/weida-gateway
-# `init` writes here, for a container of the image that the variable names.
+# `init` writes the configuration here and names WEIDA_GATEWAY_IMAGE in the commands it prints.
 WORKDIR /etc/weida-gateway
 ARG IMAGE=weida-gateway:local
 ENV WEIDA_GATEWAY_IMAGE="$IMAGE"
