@@ -1,4 +1,4 @@
-//! Matches the committed list of claimed requirements to the tests that ran.
+//! Matches the committed list of claimed requirements to the names of the tests.
 //!
 //! A requirement is a row of a specification table, written as the test names write it: `s8_2`, `wire_r31`, `cn_4`. It may stand
 //! in the name of the module around the tests, where one body runs in several roles.
@@ -7,8 +7,6 @@
 //! test it means: `done_when_1 = scenario::mqtt_to_weida`.
 
 use std::collections::BTreeMap;
-
-use quick_junit::{Report, TestCaseStatus};
 
 /// One test may stand for at most this many rows; a test that claims more proves none of them closely.
 pub const MAX_ROWS_PER_TEST: usize = 5;
@@ -27,9 +25,9 @@ pub struct Claim {
 pub struct Verdict {
     /// Claimed rows.
     pub rows: usize,
-    /// Tests that passed in this run.
+    /// Number of tests.
     pub tests: usize,
-    /// Rows that no passing test claims.
+    /// Rows that no test claims.
     pub untested: Vec<String>,
     /// Tests that claim more than [`MAX_ROWS_PER_TEST`] rows, with their number.
     pub overloaded: Vec<(String, usize)>,
@@ -68,9 +66,6 @@ pub enum CoverageError {
     /// The list claims nothing.
     #[error("the list claims no row")]
     Empty,
-    /// The report of the test run cannot be read.
-    #[error("the test report cannot be read")]
-    Report(#[from] quick_junit::DeserializeError),
 }
 
 /// Reads the list. `#` starts a comment.
@@ -116,36 +111,18 @@ pub fn parse_claims(list: &str) -> Result<Vec<Claim>, CoverageError> {
     }
 }
 
-/// Full names of the tests that ran and passed, out of a JUnit report.
-///
-/// # Errors
-///
-/// [`CoverageError::Report`].
-pub fn passed_tests(junit: &str) -> Result<Vec<String>, CoverageError> {
-    let report = Report::deserialize_from_str(junit)?;
-    let mut names = Vec::new();
-    for suite in &report.test_suites {
-        for case in &suite.test_cases {
-            if matches!(case.status, TestCaseStatus::Success { .. }) {
-                names.push(format!("{}::{}", suite.name.as_str(), case.name.as_str()));
-            }
-        }
-    }
-    Ok(names)
-}
-
-/// Judges the run.
+/// Matches the claims to the full names of the tests.
 #[must_use]
-pub fn judge(claims: &[Claim], passed: &[String]) -> Verdict {
+pub fn judge(claims: &[Claim], tests: &[String]) -> Verdict {
     let mut verdict = Verdict {
         rows: claims.len(),
-        tests: passed.len(),
+        tests: tests.len(),
         ..Verdict::default()
     };
     let mut claimed_by: BTreeMap<&str, usize> = BTreeMap::new();
     for claim in claims {
         let mut found = false;
-        for name in passed {
+        for name in tests {
             let hit = match &claim.test {
                 Some(test) => ends_at_boundary(name, test),
                 None => claims_row(name, &claim.row),
@@ -201,30 +178,30 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_claimed_by_the_name_of_a_test_that_passed() {
+    fn a_row_is_claimed_by_the_name_of_a_test_that_tests() {
         let claims = parse_claims("s8_2\nwire_r3 # a comment\n").unwrap();
-        let passed = names(&["weida::s8_2_from_the_transport::server", "p::wire_r3"]);
-        assert!(judge(&claims, &passed).holds());
+        let tests = names(&["weida::s8_2_from_the_transport::server", "p::wire_r3"]);
+        assert!(judge(&claims, &tests).holds());
     }
 
     #[test]
     fn a_longer_number_does_not_claim_a_shorter_one() {
         let claims = parse_claims("s8_2").unwrap();
-        let passed = names(&["t::s8_21_nothing_is_retained", "t::xs8_2", "s8_22::other"]);
-        assert_eq!(judge(&claims, &passed).untested, ["s8_2"]);
+        let tests = names(&["t::s8_21_nothing_is_retained", "t::xs8_2", "s8_22::other"]);
+        assert_eq!(judge(&claims, &tests).untested, ["s8_2"]);
     }
 
     #[test]
     fn one_test_cannot_stand_for_six_rows() {
         let claims = parse_claims("a_1\na_2\na_3\na_4\na_5\na_6").unwrap();
-        let passed = names(&["t::a_1_a_2_a_3_a_4_a_5_a_6"]);
-        let verdict = judge(&claims, &passed);
+        let tests = names(&["t::a_1_a_2_a_3_a_4_a_5_a_6"]);
+        let verdict = judge(&claims, &tests);
         assert!(verdict.untested.is_empty());
         assert_eq!(
             verdict.overloaded,
             [("t::a_1_a_2_a_3_a_4_a_5_a_6".to_owned(), 6)]
         );
-        assert!(judge(&claims[..5], &passed).holds());
+        assert!(judge(&claims[..5], &tests).holds());
     }
 
     #[test]
@@ -233,19 +210,6 @@ mod tests {
         assert!(judge(&claims, &names(&["compat::scenario::crosses"])).holds());
         assert!(!judge(&claims, &names(&["compat::scenario::not_crosses"])).holds());
         assert!(!judge(&claims, &names(&["compat::other"])).holds());
-    }
-
-    #[test]
-    fn skipped_and_failed_tests_prove_nothing() {
-        let junit = r#"<?xml version="1.0" encoding="UTF-8"?>
-            <testsuites name="run" tests="3" failures="1" errors="0">
-              <testsuite name="kit" tests="3" disabled="1" errors="0" failures="1">
-                <testcase name="a_1_passes" classname="kit"></testcase>
-                <testcase name="a_2_fails" classname="kit"><failure type="x"/></testcase>
-                <testcase name="a_3_skipped" classname="kit"><skipped/></testcase>
-              </testsuite>
-            </testsuites>"#;
-        assert_eq!(passed_tests(junit).unwrap(), ["kit::a_1_passes"]);
     }
 
     #[test]

@@ -1,8 +1,7 @@
-//! What the test command needs beside the tests: the check that every claimed requirement was tested, the interop matrix, and the page
-//! of figures.
+//! Tools around the tests: the check that every listed requirement has a test, and the generator of
+//! `docs/benchmarks.md`.
 //!
-//! The tests themselves live in `tests/<behaviour>/`, the real peers in `weida-testkit`.
+//! The tests are in `tests/`, and their shared helpers are in `weida-testkit`.
 
 pub mod coverage;
 pub mod figures;
-pub mod matrix;

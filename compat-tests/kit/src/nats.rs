@@ -1,4 +1,4 @@
-//! A real nats-server: Debian's 2.9, a current one or one between them, alone or in a cluster, killed and started again.
+//! Runs a real nats-server, alone or in a cluster.
 
 #![expect(
     clippy::unwrap_used,
@@ -19,8 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Which server; they differ in what they know and in how they say no.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NatsVersion {
-    /// Debian's 2.9.
-    Old,
+    /// The system's package, of any version. See [`NatsServer::version`].
+    System,
     /// The first that knows several filters of a consumer.
     V2_10,
     /// Between that and the current one.
@@ -30,15 +30,15 @@ pub enum NatsVersion {
 }
 
 impl NatsVersion {
-    /// Every one that tests are run with, the oldest first.
-    pub const ALL: [Self; 4] = [Self::Old, Self::V2_10, Self::V2_12, Self::Current];
+    /// Every server that the tests run against.
+    pub const ALL: [Self; 4] = [Self::System, Self::V2_10, Self::V2_12, Self::Current];
 
     fn program(self) -> PathBuf {
         let folder = |name| std::env::var_os(name).map(PathBuf::from);
         let home = || folder("HOME").unwrap_or_default().join(".cache");
         let cache = folder("XDG_CACHE_HOME").unwrap_or_else(home).join("weida");
         let server = match self {
-            Self::Old => return "/usr/sbin/nats-server".into(),
+            Self::System => return "/usr/sbin/nats-server".into(),
             Self::V2_10 => cache.join("nats-server-2.10"),
             Self::V2_12 => cache.join("nats-server-2.12"),
             Self::Current => folder("WEIDA_VENV").unwrap_or_else(|| cache.join("venv")),
@@ -109,6 +109,19 @@ impl NatsServer {
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
+    }
+
+    /// Returns the major and minor version that the server logged at startup.
+    ///
+    /// # Panics
+    /// If the server logged no version.
+    #[must_use]
+    pub fn version(&self) -> (u32, u32) {
+        let log = self.process.stderr().join("\n");
+        let (_, version) = log.split_once("Version:").unwrap();
+        let mut numbers = version.trim_start().split('.').map(str::parse);
+        let mut next = || numbers.next().unwrap().unwrap();
+        (next(), next())
     }
 
     /// `nats://127.0.0.1:PORT`.

@@ -31,8 +31,8 @@ pub(crate) struct Rabbit {
     more: String,
 }
 
-/// Debian's, version 3.
-const VERSION_3: &str = "/usr/lib/rabbitmq/bin";
+/// The system's package, of any version.
+const SYSTEM: &str = "/usr/lib/rabbitmq/bin";
 
 impl Rabbit {
     pub(crate) async fn start() -> Self {
@@ -57,7 +57,7 @@ impl Rabbit {
 
     /// `more` stands below the listener in its configuration.
     pub(crate) async fn start_with(port: u16, more: &str) -> Self {
-        Self::start_from(VERSION_3.into(), port, more).await
+        Self::start_from(SYSTEM.into(), port, more).await
     }
 
     async fn start_from(programs: PathBuf, port: u16, more: &str) -> Self {
@@ -66,6 +66,7 @@ impl Rabbit {
         let folder = tempfile::tempdir().unwrap();
         // In the foreground and ours, or the broker would leave one behind.
         let epmd = Process::builder("epmd")
+            .env("PATH", format!("{}:/usr/bin", programs.display()))
             .args(["-port", &epmd_port.to_string()])
             .ready(Ready::Port(([127, 0, 0, 1], epmd_port).into()))
             .spawn()
@@ -139,6 +140,15 @@ fn environment(folder: &Path, port: u16, epmd: u16, dist: u16) -> Vec<(&'static 
     ]
 }
 
+async fn major_version(programs: &Path, home: &Path, path: &str) -> u32 {
+    let mut command = tokio::process::Command::new(programs.join("rabbitmqctl"));
+    command.arg("version").env("HOME", home).env("PATH", path);
+    let output = command.output().await.unwrap();
+    let version = String::from_utf8_lossy(&output.stdout);
+    let major = version.trim().split('.').next().unwrap().parse();
+    major.unwrap_or_else(|_| panic!("rabbitmqctl version: {output:?}"))
+}
+
 async fn boot(
     (programs, folder): (&Path, &Path),
     port: u16,
@@ -146,6 +156,15 @@ async fn boot(
     dist: u16,
     more: &str,
 ) -> Process {
+    // Puts the broker's own Erlang first, if it has one.
+    let path = std::env::var("PATH").unwrap_or_default();
+    let path = format!("{}:{path}", programs.display());
+    // RabbitMQ 4 has AMQP 1.0 built in and rejects the settings of the former plugin.
+    let mut more = more.to_owned();
+    if more.contains("amqp1_0") && major_version(programs, folder, &path).await >= 4 {
+        let lines = more.lines().filter(|line| !line.starts_with("amqp1_0"));
+        more = lines.collect::<Vec<_>>().join("\n");
+    }
     let config = format!("listeners.tcp.1 = 127.0.0.1:{port}\nlog.console = true\n{more}\n");
     std::fs::write(folder.join("rabbit.conf"), config).unwrap();
     // Whatever the configuration speaks of.
@@ -159,9 +178,6 @@ async fn boot(
     .collect();
     let plugins = format!("[{}].", plugins.join(","));
     std::fs::write(folder.join("plugins"), plugins).unwrap();
-    // Beside its own Erlang machine, where it has one.
-    let path = std::env::var("PATH").unwrap_or_default();
-    let path = format!("{}:{path}", programs.display());
     let server = programs.join("rabbitmq-server");
     let mut process = Process::builder(server.to_str().unwrap())
         .env("PATH", path)

@@ -6,6 +6,7 @@
 
 mod engine;
 mod images;
+mod install;
 mod own;
 mod package;
 mod ports;

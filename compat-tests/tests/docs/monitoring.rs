@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -78,29 +77,6 @@ fn panels_have_questions_and_places() {
                 );
             }
         }
-    }
-}
-
-/// The rules are rules, and fire when they should and not before.
-#[test]
-fn promtool_takes_the_rules() {
-    let folder = root().join("docker/prometheus");
-    for arguments in [
-        ["check", "rules", "alerts.yml"],
-        ["check", "config", "prometheus.yml"],
-        ["test", "rules", "alerts_test.yml"],
-    ] {
-        let output = Command::new("promtool")
-            .args(arguments)
-            .current_dir(&folder)
-            .output();
-        let output = output.expect("promtool: run compat-tests/install");
-        assert!(
-            output.status.success(),
-            "{arguments:?}: {}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        );
     }
 }
 

@@ -2,7 +2,6 @@
 //! [weida BR-5]
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -36,6 +35,7 @@ fn br_5_every_numbered_loss_has_a_test_that_shows_it() {
         assert!(losses.len() >= 7, "{losses:?}");
         losses
     });
+    let sources = crate::rust_sources();
     for [number, lost, tests] in pages.into_iter().flatten() {
         assert!(!lost.is_empty(), "{number}");
         let names: Vec<&str> = tests
@@ -43,12 +43,9 @@ fn br_5_every_numbered_loss_has_a_test_that_shows_it() {
             .map(|name| name.trim().trim_matches('`'))
             .collect();
         for name in names {
-            let found = Command::new("git")
-                .args(["grep", "-q", "-E", &format!("fn {name}\\("), "--", "*.rs"])
-                .current_dir(root())
-                .status()
-                .unwrap();
-            assert!(found.success(), "{number}: there is no test `{name}`");
+            let signature = format!("fn {name}(");
+            let found = sources.iter().any(|(_, text)| text.contains(&signature));
+            assert!(found, "{number}: there is no test `{name}`");
         }
     }
 }

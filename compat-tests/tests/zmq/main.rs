@@ -1,4 +1,4 @@
-//! weida-zmq against libzmq 4.3.5, through pyzmq, libzmq 4.3.4, through C, and the `zeromq` crate.
+//! weida-zmq against two builds of libzmq: the one in pyzmq, and the system's through C.
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 #![expect(
@@ -11,4 +11,3 @@ mod flows;
 mod matrix;
 mod peer;
 mod refuse;
-mod rust;

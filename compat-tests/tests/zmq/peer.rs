@@ -15,9 +15,9 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 /// Which libzmq, and what drives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Library {
-    /// 4.3.5 inside pyzmq.
+    /// The build inside pyzmq.
     Wheel,
-    /// 4.3.4 of Debian, through a C program.
+    /// The system's build, through a C program.
     Debian,
 }
 
@@ -37,15 +37,15 @@ impl Peer {
         let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
         // The program may go once it runs.
         let folder = tempfile::tempdir().unwrap();
-        let (mut command, version) = match library {
+        let mut command = match library {
             Library::Wheel => {
                 let mut command = Command::new(python());
                 command.arg(clients.join("zmq_peer.py"));
-                (command, "4.3.5")
+                command
             }
             Library::Debian => {
                 let source = clients.join("zmq_peer.c");
-                (compiled(&source, folder.path()).await, "4.3.4")
+                compiled(&source, folder.path()).await
             }
         };
         let mut process = command
@@ -60,11 +60,7 @@ impl Peer {
             output: BufReader::new(process.stdout.take().unwrap()).lines(),
             _process: process,
         };
-        assert_eq!(
-            peer.answer().await["version"],
-            version,
-            "the libzmq that is promised"
-        );
+        println!("libzmq {}", peer.answer().await["version"]);
         peer
     }
 

@@ -87,7 +87,9 @@ impl Served {
     /// Stops it as an operator does and returns what it told.
     async fn stop(mut self) -> String {
         let pid = self.child.id().unwrap().to_string();
-        let killed = Command::new("kill").args(["-TERM", &pid]).status();
+        let killed = Command::new("sh")
+            .args(["-c", &format!("kill -TERM {pid}")])
+            .status();
         assert!(killed.await.unwrap().success());
         let mut told = String::new();
         let mut stderr = self.child.stderr.take().unwrap();
@@ -343,7 +345,9 @@ async fn bench_stopped_early_tells_what_it_measured() {
     let child = weida(&arguments).spawn().unwrap();
     tokio::time::sleep(Duration::from_millis(700)).await; // some of the sixty seconds
     let pid = child.id().unwrap().to_string();
-    let killed = Command::new("kill").args(["-INT", &pid]).status();
+    let killed = Command::new("sh")
+        .args(["-c", &format!("kill -INT {pid}")])
+        .status();
     assert!(killed.await.unwrap().success());
     let output = soon(child.wait_with_output()).await.unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));

@@ -45,7 +45,10 @@ async fn served(mut command: Command) -> (Child, String, Lines<impl AsyncBufRead
 
 async fn stop(mut child: Child) -> ExitStatus {
     let pid = child.id().unwrap().to_string();
-    let sent = Command::new("kill").args(["-TERM", &pid]).status().await;
+    let sent = Command::new("sh")
+        .args(["-c", &format!("kill -TERM {pid}")])
+        .status()
+        .await;
     assert!(sent.unwrap().success());
     soon(child.wait()).await.unwrap()
 }

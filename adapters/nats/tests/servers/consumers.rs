@@ -118,7 +118,7 @@ async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
             vec![consumes("in", origin)],
             Vec::new(),
         );
-        if version == Version::Old {
+        if server.version() < (2, 10) {
             let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("2.10"));
             world.reaches("in", broken).await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;

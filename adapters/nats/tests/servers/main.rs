@@ -1,4 +1,4 @@
-//! The connector against real servers: Debian's nats-server 2.9 and a current one. [nats 19]
+//! The connector against real servers: the system's nats-server and a current one. [nats 19]
 //!
 //! Each test runs with both, because they differ in what they know and in how they say no; where versions between them have ways of
 //! their own, with those too.
@@ -24,9 +24,9 @@ mod world;
 /// One test for each server.
 macro_rules! with_both {
     ($($(#[$doc:meta])* $name:ident;)+) => {
-        mod v2_9 {
+        mod system {
             $($(#[$doc])* #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $name() { super::$name(crate::world::Version::Old).await; })+
+            async fn $name() { super::$name(crate::world::Version::System).await; })+
         }
         mod current {
             $($(#[$doc])* #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

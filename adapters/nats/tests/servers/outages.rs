@@ -130,9 +130,10 @@ async fn nats_19_n05_n06_no_kill_loses_a_message(version: Version) {
     assert_eq!(arrived.len(), all, "none is missing");
     // What was in hand at a kill may come twice. Server 2.9 forgets the acknowledgements that it has not written down, so that all of
     // it may come again after each.
-    let twice = match version {
-        Version::Old => ROUNDS * all,
-        _ => 2 * ROUNDS * 256,
+    let twice = if server.version() < (2, 10) {
+        ROUNDS * all
+    } else {
+        2 * ROUNDS * 256
     };
     assert!(seen <= (all + twice) as u64, "{seen}");
     gateways.now.stop().await;

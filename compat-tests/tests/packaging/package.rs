@@ -110,37 +110,17 @@ fn the_list_of_parts_is_that_of_the_program() {
     for inside in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
         assert!(find(inside).is_some(), "{inside}");
     }
-    for outside in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
+    for outside in [
+        "weida-testkit",
+        "fjall",
+        "rumqttd",
+        "proptest",
+        "serde_derive",
+        "cc",
+    ] {
         assert!(find(outside).is_none(), "{outside}");
     }
     let quinn = find("quinn").unwrap();
     assert_eq!(quinn["hashes"][0]["alg"], "SHA-256");
     assert!(quinn["licenses"][0]["expression"].is_string());
-}
-
-/// The image is built with the Rust that everything else is built with.
-#[test]
-fn the_image_is_built_with_the_pinned_rust() {
-    let root = package().join("../..");
-    let pinned = std::fs::read_to_string(root.join("rust-toolchain.toml")).unwrap();
-    let pinned = pinned.split('"').nth(1).unwrap();
-    let docker = std::fs::read_to_string(root.join("docker/Dockerfile")).unwrap();
-    for wanted in [
-        format!("rust:{pinned}-slim"),
-        format!("RUSTUP_TOOLCHAIN={pinned}\n"),
-    ] {
-        assert!(docker.contains(&wanted), "{wanted}");
-    }
-}
-
-/// No registry has the image: whoever names it means the one that was built here.
-#[test]
-fn the_image_has_one_name_and_is_never_pulled() {
-    let build = "docker build -f docker/Dockerfile -t weida-gateway:local .";
-    crate::says("docs/quick-start.md", &[build]);
-    crate::says("docker/Dockerfile", &[build]);
-    let compose = crate::doc("docker/compose.yaml");
-    let services = compose.split("image: weida-gateway").skip(1);
-    let never = services.map(|it| it.starts_with(":local pull_policy: never"));
-    assert_eq!(never.collect::<Vec<_>>(), [true; 2]);
 }

@@ -1,4 +1,6 @@
-//! The `zeromq` crate 0.7: its types with ours, both ways round. It knows tcp and NULL. [zmq 18, 21]
+//! weida-zmq against the `zeromq` crate, in both roles. That crate supports only TCP and NULL.
+
+#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
 use std::time::Duration;
 
@@ -10,8 +12,7 @@ use weida_zmq::{
 };
 use zeromq::{Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
-use crate::peer::LIMIT;
-
+const LIMIT: Duration = Duration::from_secs(30);
 const ANYWHERE: &str = "tcp://127.0.0.1:0";
 
 /// Messages of one and of several frames, small and large.

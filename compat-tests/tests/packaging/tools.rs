@@ -1,4 +1,4 @@
-//! The Helm chart renders what Kubernetes takes, and the book is one.
+//! The Helm chart, the book and the GitHub workflows, checked with tools from conda-forge.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -117,4 +117,13 @@ fn the_book_is_whole() {
             );
         }
     }
+}
+
+#[test]
+fn workflows_pass_actionlint() {
+    let workflows = docker().join("../.github/workflows").read_dir().unwrap();
+    let mut actionlint = Command::new(tool("actionlint"));
+    actionlint.arg("-shellcheck").arg(tool("shellcheck"));
+    actionlint.args(workflows.map(|entry| entry.unwrap().path()));
+    output(&mut actionlint).unwrap_or_else(|report| panic!("{report}"));
 }

@@ -1,0 +1,59 @@
+//! A pusher and a puller of the published `weida` crate.
+
+use std::io::Write as _;
+
+use weida_published::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::FreePort;
+
+use crate::{End, Incoming, Outgoing};
+
+pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+    let gateway = Identity::generate().unwrap();
+    let mut key_file = tempfile::NamedTempFile::new().unwrap();
+    key_file
+        .write_all(gateway.to_pem().unwrap().as_bytes())
+        .unwrap();
+    let address = FreePort::take().unwrap().release().unwrap();
+    let url = format!("weida://{}@{address}/in", gateway.fingerprint().unwrap());
+    let tables = format!(
+        "[identity]\nkey_file = '{}'\n\
+         [[listen]]\nname = 'source'\nprotocol = 'weida'\nbind = '{address}'\n\
+         [[grant]]\nwho = ['peer:*']\nlisten = 'source'\npublish = ['/in']",
+        key_file.path().display()
+    );
+    End::new(tables, "{ weida = '/in', pattern = 'pull' }", async move {
+        let _key_file = key_file;
+        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+        let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
+        let pusher = runtime.pusher(tls);
+        pusher.connect(&url).await.unwrap();
+        while let Some(payload) = outgoing.recv().await {
+            let meta = TransferMeta::default().with_topic("plant.temp");
+            pusher.send_with(meta, &payload).await.unwrap();
+        }
+    })
+}
+
+pub(crate) async fn destination(incoming: Incoming) -> End {
+    let identity = Identity::generate().unwrap();
+    let fingerprint = identity.fingerprint().unwrap();
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let listener = runtime.listener();
+    let puller = listener.puller("/out").unwrap();
+    let binding = listener
+        .bind_quic("127.0.0.1:0".parse().unwrap(), identity)
+        .await
+        .unwrap();
+    let url = format!("weida://{fingerprint}@{}/out", binding.local_addr());
+    let route_end = format!("{{ weida = '{url}', pattern = 'push' }}");
+    End::new(String::new(), &route_end, async move {
+        let _server = (runtime, listener, binding);
+        loop {
+            let transfer = puller.recv().await.unwrap();
+            incoming
+                .send(transfer.collect(1 << 20).await.unwrap())
+                .await
+                .unwrap();
+        }
+    })
+}

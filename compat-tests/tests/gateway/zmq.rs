@@ -1,0 +1,50 @@
+//! PUSH and PULL sockets of the `zeromq` crate, connected to sockets that the gateway binds.
+
+use weida_testkit::FreePort;
+use zeromq::{PullSocket, PushSocket, Socket as _, SocketRecv as _, SocketSend as _};
+
+use crate::{End, Incoming, Outgoing};
+
+fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
+    let endpoint = format!("tcp://{}", FreePort::take().unwrap().release().unwrap());
+    let tables = format!(
+        "[[listen]]\nname = '{name}'\nprotocol = 'zmq'\nbind = '{endpoint}'\n\
+         pattern = '{pattern}'\nauth = ['anonymous']\n\
+         [[grant]]\nwho = ['anonymous']\nlisten = '{name}'\n{permission} = ['']"
+    );
+    (tables, endpoint)
+}
+
+pub(crate) async fn source(mut outgoing: Outgoing) -> End {
+    let (tables, endpoint) = listener("source", "pull", "publish");
+    let end = End::new(tables, "{ socket = 'source' }", async move {
+        let mut socket = PushSocket::new();
+        socket.connect(&endpoint).await.unwrap();
+        while let Some(payload) = outgoing.recv().await {
+            socket.send(payload.into()).await.unwrap();
+        }
+    });
+    End {
+        acknowledges: false,
+        ..end
+    }
+}
+
+pub(crate) async fn destination(incoming: Incoming) -> End {
+    let (tables, endpoint) = listener("destination", "push", "subscribe");
+    let end = End::new(tables, "{ socket = 'destination' }", async move {
+        let mut socket = PullSocket::new();
+        socket.connect(&endpoint).await.unwrap();
+        loop {
+            let frames = socket.recv().await.unwrap().into_vec();
+            incoming
+                .send(frames.last().unwrap().to_vec())
+                .await
+                .unwrap();
+        }
+    });
+    End {
+        acknowledges: false,
+        ..end
+    }
+}
