@@ -38,7 +38,7 @@ mod error;
 pub mod metrics;
 mod tls;
 
-pub use bridge::AMQP;
+pub use bridge::{AMQP, reserved_routing_keys};
 pub use error::{BindError, RunError, TlsError};
 
 /// The examples of the README run as tests.

@@ -102,7 +102,9 @@ pub use ledger::{Ledger, LedgerSnapshot, Life};
 #[cfg(feature = "test-util")]
 pub use memory::MemoryFabric;
 pub use message_id::MessageId;
-pub use names::{Captures, NameError, Space, Template, TemplateError, WEIDA};
+pub use names::{
+    Captures, NameError, ReservedNameError, ReservedNames, Space, Template, TemplateError, WEIDA,
+};
 pub use no_answer::NoAnswer;
 pub use outcome::{DropCause, Level, Outcome, Refusal, Reply};
 pub use pressure::Pressure;

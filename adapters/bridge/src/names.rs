@@ -18,9 +18,11 @@ use std::fmt;
 use crate::outcome::DropCause;
 
 mod cover;
+mod reserved;
 mod template;
 
 pub use cover::{Cover, Obligation};
+pub use reserved::{ReservedNameError, ReservedNames};
 pub use template::{Captures, Template, TemplateError};
 
 /// How weida topics are written: segments at `.`, wildcards `*` and final `#`, at most 256 bytes [wire 12].

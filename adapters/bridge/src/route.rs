@@ -7,8 +7,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::names::Template;
-use crate::outcome::Level;
+use tracing::warn;
+
+use crate::names::{Captures, ReservedNameError, ReservedNames, Template};
+use crate::outcome::{DropCause, Level};
 
 /// Name of a configured route; cloning is a reference count.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -71,6 +73,32 @@ pub struct Route {
     pub timeout: Option<Duration>,
     /// What is lost by configuration, for display.
     pub loss: Vec<NamedLoss>,
+}
+
+impl Route {
+    /// Renders a message's name at the destination. Adapters use this instead of
+    /// [`Template::render`] wherever the name decides who receives the message.
+    ///
+    /// # Errors
+    /// The cause to drop the message with, if the template cannot be rendered or the name is in
+    /// a `reserved` space that the route does not name.
+    pub fn destination_name(
+        &self,
+        captures: &Captures<'_>,
+        reserved: &ReservedNames,
+    ) -> Result<String, DropCause> {
+        let name = self.topic.render(captures).map_err(|error| error.cause())?;
+        let checked = reserved.check(&name, || self.topic.literal_prefix(captures));
+        checked.map_err(|error| self.reject_reserved(&error))?;
+        Ok(name)
+    }
+
+    /// Logs that a message was rejected for its name, and returns the cause to drop it with.
+    #[must_use]
+    pub fn reject_reserved(&self, error: &ReservedNameError) -> DropCause {
+        warn!(route = %self.id, %error, "message rejected: destination name is reserved");
+        DropCause::BadName
+    }
 }
 
 /// Names of headers; one that ends in `*` stands for every name with that beginning. Cloning is a reference count.

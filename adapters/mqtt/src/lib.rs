@@ -63,7 +63,7 @@ pub use adapter::{
 pub use auth::PasswordFileError;
 #[cfg(feature = "scram")]
 pub use auth::scram::{is_scram_hash, scram_hash, scram_verify};
-pub use bridge::MQTT;
+pub use bridge::{MQTT, RESERVED_TOPICS};
 pub use config::{Config, ConfigError};
 pub use error::{BindError, RunError, TlsError};
 pub use io::Inherited;

@@ -69,7 +69,7 @@ pub mod metrics;
 mod state;
 
 #[cfg(feature = "client")]
-pub use bridge::NATS;
+pub use bridge::{NATS, reserved_subjects};
 #[cfg(feature = "client")]
 pub use error::{ConfigError, Refused, RunError, SecretError};
 

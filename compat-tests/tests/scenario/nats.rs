@@ -7,6 +7,7 @@ mod poison;
 mod python;
 mod refusals;
 mod reloads;
+mod reserved;
 mod rings;
 
 use std::time::Duration;

@@ -5,4 +5,5 @@ mod brokers;
 mod clients;
 mod logs;
 mod operators;
+mod reserved;
 mod world;

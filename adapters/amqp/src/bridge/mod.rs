@@ -38,7 +38,7 @@ mod window;
 pub(crate) use clients::{
     Budget, Copies, Inlet, Inlets, Outflow, Owed, Questions, Said, Sender, Settled,
 };
-pub use names::AMQP;
+pub use names::{AMQP, reserved_routing_keys};
 #[cfg(feature = "amqp10")]
 pub(crate) use node::{NodeReader, NodeWriter, Served};
 #[cfg(feature = "amqp091")]

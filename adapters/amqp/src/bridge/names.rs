@@ -1,7 +1,7 @@
 //! How AMQP spells names, and the headers that only gateways write. [amqp 3.1] [gateway 2.4] [gateway 8.3]
 
-use weida_bridge::Space;
 use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::{ReservedNames, Space};
 
 /// Routing keys: words at `.`, wildcards `*` and `#`, at most 255 bytes. `*` and `#` may stand in a key as they are.
 ///
@@ -15,6 +15,18 @@ use weida_bridge::reserved::{Toward, is_reserved};
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
 pub const AMQP: Space = Space::new('.').one("*").rest("#").max_bytes(255);
+
+/// Returns the routing keys that a route to `exchange` uses only if it names them.
+///
+/// At the default exchange a routing key is a queue name, and `amq.` starts the names of reply
+/// queues (`amq.gen-…`, `amq.rabbitmq.reply-to.…`). At any other exchange every key is data.
+#[must_use]
+pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
+    match exchange {
+        "" | "amq.default" => ReservedNames::new(&['.'], &["amq"]),
+        _ => ReservedNames::NONE,
+    }
+}
 
 /// The gateways that a message passed; read on every input, since it can only suppress.
 pub(crate) const VIA: &str = "x-weida-via";

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::fabric::Settle;
-use weida_bridge::{AckOn, Captures, Envelope, Level, Outcome, Refusal, Reply, Route, WEIDA};
+use weida_bridge::{
+    AckOn, Captures, Envelope, Level, Outcome, Refusal, Reply, ReservedNames, Route, WEIDA,
+};
 
 /// Longest wait for an answer on a route that names none.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -13,6 +15,7 @@ const ANSWER: Duration = Duration::from_secs(10);
 pub(super) fn spelled(
     route: &Route,
     filter: &str,
+    reserved: &ReservedNames,
     envelope: &Envelope,
     now: Instant,
 ) -> Result<String, Outcome> {
@@ -23,8 +26,8 @@ pub(super) fn spelled(
         return Err(Outcome::Refused(Refusal::TooLarge));
     }
     let captures = Captures::new(&WEIDA, filter, envelope.topic.as_str());
-    let name = route.topic.render(&captures.meta(&envelope.meta));
-    name.map_err(|error| Outcome::Dropped(error.cause()))
+    let name = route.destination_name(&captures.meta(&envelope.meta), reserved);
+    name.map_err(Outcome::Dropped)
 }
 
 /// Until when a requester with this deadline waits for its answer.

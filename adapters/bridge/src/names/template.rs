@@ -196,6 +196,43 @@ impl Template {
         Ok(out)
     }
 
+    /// Returns the start of the rendered name that the route's configuration fixes, as whole
+    /// segments that each end in a separator.
+    ///
+    /// These are the template's leading literal segments. If `{topic}` comes next and the message
+    /// matches the source filter, the filter's leading literal segments follow.
+    #[must_use]
+    pub fn literal_prefix(&self, captures: &Captures<'_>) -> String {
+        let Captures {
+            source,
+            filter,
+            name,
+            ..
+        } = *captures;
+        let mut prefix = String::new();
+        for segment in &self.segments {
+            match segment {
+                Segment::Parts(parts) => match &**parts {
+                    [] => self.space.encode("", &mut prefix),
+                    [Part::Literal(text)] => self.space.encode(text, &mut prefix),
+                    _ => break,
+                },
+                Segment::Topic if !filter.is_empty() && source.matches(filter, name) => {
+                    let is_literal =
+                        |text: &&str| source.one != Some(*text) && source.rest != Some(*text);
+                    for text in source.split(filter).take_while(is_literal) {
+                        source.cross(&self.space, text, &mut prefix);
+                        prefix.push(self.space.separator());
+                    }
+                    break;
+                }
+                Segment::Topic | Segment::Rest => break,
+            }
+            prefix.push(self.space.separator());
+        }
+        prefix
+    }
+
     fn push_all(
         &self,
         captures: &Captures<'_>,

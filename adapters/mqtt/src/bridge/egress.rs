@@ -20,6 +20,7 @@ use weida_bridge::{
 };
 
 use super::headers::{self, Spelled};
+use super::names::RESERVED_TOPICS;
 use super::replies::Replies;
 use super::settle::of_tally;
 use crate::codec::{MessageProperties, Publish, PublishProperties, QoS, TopicName};
@@ -183,14 +184,7 @@ impl Egress {
             retains: self.retains,
             qos: QoS::from_bits(self.route.qos).unwrap_or(QoS::AtLeastOnce),
         };
-        let publish = outgoing.publish(envelope, now)?;
-        // Below `$` the gateway speaks, and clients that were asked. Whoever pushes to a route is neither, unless the route's
-        // own template leads there.
-        let reserved = publish.topic.as_str().starts_with('$');
-        if reserved && !self.route.route.topic.as_str().starts_with('$') {
-            return Err(Outcome::Dropped(DropCause::BadName));
-        }
-        Ok(publish)
+        outgoing.publish(envelope, now)
     }
 
     fn fan(&self, message: Arc<Message>, publication: Publication<'_>) -> Delivered {
@@ -275,8 +269,8 @@ impl Outgoing<'_> {
             .meta(&envelope.meta)
             .user(envelope.login())
             .tenant(self.tenant);
-        let name = self.route.topic.render(&captures);
-        let name = name.map_err(|error| Outcome::Dropped(error.cause()))?;
+        let name = self.route.destination_name(&captures, &RESERVED_TOPICS);
+        let name = name.map_err(Outcome::Dropped)?;
         // Subscribers may close over a control character; the one who wrote the name is told instead. [mqtt 6.4]
         let topic =
             TopicName::for_others(&name).map_err(|_| Outcome::Dropped(DropCause::BadName))?;

@@ -29,5 +29,5 @@ pub(crate) use asking::Exchanges;
 pub(crate) use broker::BrokerEnds;
 pub(crate) use egress::Egress;
 pub(crate) use ingress::{IngressRoutes, RouteDoor};
-pub use names::MQTT;
+pub use names::{MQTT, RESERVED_TOPICS};
 pub(crate) use replies::Replies;

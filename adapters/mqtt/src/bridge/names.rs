@@ -1,7 +1,7 @@
 //! How MQTT spells names, and which header names no client may use. [mqtt 10] [gateway 8.3]
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Captures, Meta, NameError, Route, Space};
+use weida_bridge::{Captures, Meta, NameError, ReservedNames, Route, Space};
 use weida_core::Topic;
 
 use super::settle::refusal;
@@ -25,6 +25,10 @@ pub const MQTT: Space = Space::new('/')
     .reserve("+#\0")
     .refuse_empty()
     .max_bytes(65_535);
+
+/// Topics that a route publishes to only if it names them: those of the server (MQTT 5.0 §4.7.2),
+/// and the response topics of gateways at a broker.
+pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
 /// The mark that is read on every input and may therefore stay.
 pub(crate) const VIA: &str = "weida-via";

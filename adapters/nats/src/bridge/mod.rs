@@ -19,7 +19,7 @@ use std::future::pending;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{Direction, FabricError, RouteId};
 
-pub use self::names::NATS;
+pub use self::names::{NATS, reserved_subjects};
 
 pub(crate) use self::sink::sink;
 use self::sink::{Errands, Write};

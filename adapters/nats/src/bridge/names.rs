@@ -3,9 +3,10 @@
 use std::sync::{Mutex, PoisonError};
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Captures, DropCause, Meta, Route, Space, WEIDA};
+use weida_bridge::{Captures, DropCause, Meta, ReservedNames, Route, Space, WEIDA};
 use weida_core::Topic;
 
+use crate::client::Target;
 use crate::codec::Subject;
 
 /// NATS subjects: tokens at `.`, wildcards `*` and final `>`, which wants one token at least; never empty.
@@ -32,6 +33,20 @@ pub const NATS: Space = Space::new('.')
     .refuse_empty()
     .spell_empty()
     .max_bytes((4 << 10) - 64);
+
+/// Returns the subjects that a route to `target` publishes to only if it names them: the server's
+/// APIs, inboxes, and the reply prefixes of service imports and superclusters.
+#[must_use]
+pub fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
+    match target {
+        Target::Subject | Target::Ask(_) | Target::Stream(_) => {
+            ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_", "_GR_"])
+                .with_configured(inbox_prefix.as_str())
+        }
+        // The name is a key, which cannot leave its bucket.
+        Target::Put { .. } | Target::Get { .. } => ReservedNames::NONE,
+    }
+}
 
 /// Most tokens of a subject that crosses.
 const MAX_TOKENS: usize = 64;
@@ -76,10 +91,20 @@ impl LastName {
 }
 
 /// The last subject that one route wrote to: weida peers publish under few topics, too.
-#[derive(Debug, Default)]
-pub(super) struct LastSubject(Mutex<Option<(Topic, Subject)>>);
+#[derive(Debug)]
+pub(super) struct LastSubject {
+    reserved: ReservedNames,
+    last: Mutex<Option<(Topic, Subject)>>,
+}
 
 impl LastSubject {
+    pub(super) fn new(target: &Target, inbox_prefix: &Subject) -> Self {
+        Self {
+            reserved: reserved_subjects(target, inbox_prefix),
+            last: Mutex::default(),
+        }
+    }
+
     /// The subject of a message from weida, by the route's template; `filter` is what its wildcards refer to.
     pub(super) fn of(
         &self,
@@ -88,14 +113,14 @@ impl LastSubject {
         topic: &Topic,
         meta: &Meta,
     ) -> Result<Subject, DropCause> {
-        let last = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, subject)) = &*last()
             && known == topic
         {
             return Ok(subject.clone());
         }
         let captures = Captures::new(&WEIDA, filter, topic.as_str()).meta(meta);
-        let name = route.topic.render(&captures).map_err(|it| it.cause())?;
+        let name = route.destination_name(&captures, &self.reserved)?;
         // The space has spelled everything that could end the word; the codec looks again.
         let subject = Subject::parse(&name).map_err(|_| DropCause::BadName)?;
         if !route.topic.as_str().contains("{meta.") {
@@ -135,6 +160,18 @@ mod tests {
         ] {
             assert_eq!(NATS.name_to(&WEIDA, nats).as_deref(), Ok(weida), "{nats}");
             assert_eq!(WEIDA.name_to(&NATS, weida).as_deref(), Ok(nats), "{weida}");
+        }
+    }
+
+    #[test]
+    fn system_and_reply_subjects_are_reserved_except_as_bucket_keys() {
+        let inbox = Subject::parse("gw.in").unwrap();
+        let subjects = reserved_subjects(&Target::Subject, &inbox);
+        let keys = reserved_subjects(&Target::Put { bucket: "b".into() }, &inbox);
+        for space in ["$JS", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in"] {
+            let name = format!("{space}.x");
+            assert_eq!(subjects.space_of(&name), Some(space));
+            assert_eq!(keys.space_of(&name), None);
         }
     }
 

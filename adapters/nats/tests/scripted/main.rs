@@ -223,8 +223,10 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
     let mut peer = server.accept(INFO).await;
     let sid = peer.subscribed("a.>").await;
     let address = "$JS.ACK.ORDERS.other.1.1.1.1700000000000000000.0";
-    peer.write(&server::message("a.b", &sid, Some(address), b"not ours"))
-        .await;
+    for address in [address, "$KV.cfg.key", "$SYS.REQ.SERVER.PING"] {
+        peer.write(&server::message("a.b", &sid, Some(address), b"not ours"))
+            .await;
+    }
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
     let ClientOp::Publish(answer) = peer.next().await else {
@@ -235,7 +237,7 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
         "_INBOX.x",
         "the first thing that is said"
     );
-    assert_eq!((probe.seen(), world.metrics.no_reply_subject.get()), (1, 1));
+    assert_eq!((probe.seen(), world.metrics.no_reply_subject.get()), (1, 3));
     world.stop().await;
 }
 

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::{Captures, Envelope, Meta, Outcome, Space, WEIDA};
+use weida_bridge::{Captures, Envelope, Meta, Outcome, ReservedNames, Space, WEIDA};
 use weida_core::Topic;
 
 use crate::admin::problem::Problem;
-use crate::config::valid::{End, ForeignEnd};
+use crate::config::valid::{End, ForeignEnd, NatsPlace};
 use crate::route::RouteHandle;
 
 /// Largest payload that is pretended.
@@ -79,6 +79,20 @@ fn unread(from: &End, space: &Space, filter: Option<&str>, name: &str) -> Option
     Some(format!("what begins with one of {prefixes:?}"))
 }
 
+/// Returns the names that the destination's adapter reserves. AMQP 1.0 reserves addresses, which
+/// a dry run does not compute.
+fn reserved_names(to: &End) -> ReservedNames {
+    match to.foreign() {
+        Some(ForeignEnd::Mqtt(_) | ForeignEnd::Broker(_)) => weida_mqtt::RESERVED_TOPICS,
+        Some(ForeignEnd::Exchange(end)) => weida_amqp::reserved_routing_keys(&end.exchange),
+        Some(ForeignEnd::Nats(end)) => match &end.place {
+            NatsPlace::To(target) => weida_nats::reserved_subjects(target, &end.inbox_prefix),
+            NatsPlace::From(_) => ReservedNames::NONE,
+        },
+        _ => ReservedNames::NONE,
+    }
+}
+
 impl Trial {
     pub(super) fn run(self, route: &RouteHandle) -> Result<TrialResult, Problem> {
         if self.payload_bytes > MAX_PAYLOAD {
@@ -125,6 +139,14 @@ impl Trial {
                 }
             }
         };
+        let checked = reserved_names(&config.to).check(&name, || {
+            let filter = config.source_filter();
+            let captures = Captures::new(&WEIDA, &filter, &topic);
+            config.outward().topic.literal_prefix(&captures)
+        });
+        if let Err(error) = checked {
+            return Ok(TrialResult::not_sent("refused", error.to_string()));
+        }
         let topic = match Topic::new(topic) {
             Ok(topic) => topic,
             Err(error) => return Ok(TrialResult::not_sent("refused", error.to_string())),

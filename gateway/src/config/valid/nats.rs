@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use weida_bridge::{Level, MetaNames, Pattern};
+use weida_nats::codec::Subject;
 
 use super::ReplyMode;
 
@@ -22,6 +23,8 @@ pub struct NatsEnd {
     pub asked: bool,
     /// Its servers sync every write, as the operator states.
     pub syncs: bool,
+    /// The broker's `inbox_prefix`.
+    pub inbox_prefix: Subject,
     /// Destination: headers that a server obeys and that may cross all the same.
     pub allow_headers: MetaNames,
 }

@@ -12,6 +12,7 @@ mod pace;
 mod reader;
 mod reading;
 mod replies;
+mod reserved;
 mod sent;
 mod writer;
 

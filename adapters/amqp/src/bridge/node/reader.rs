@@ -10,11 +10,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
     Captures, DeliveryClass, Direction, DropCause, Envelope, Fabric, FabricError, Ledger,
-    NameError, Reach, RouteId, RouteService, SessionRef,
+    NameError, Pattern, Reach, RouteId, RouteService, SessionRef,
 };
 use weida_core::Topic;
 
 use super::reading::Reading;
+use super::reserved::is_management;
 use super::{Served, reach_of};
 use crate::amqp10::client::{Fault, NodeSource, Wire};
 use crate::amqp10::codec::{
@@ -205,6 +206,13 @@ impl NodeReader {
         }
         if held.message.is_odd {
             return Err(DropCause::BadPayload);
+        }
+        if route.pattern == Pattern::Request
+            && let Some(reply_to) = message.properties.reply_to.as_deref()
+            && is_management(reply_to)
+        {
+            warn!(route = %route.id, reply_to, "request rejected: its reply address is a management node");
+            return Err(DropCause::BadName);
         }
         let mut envelope = self.blank(Topic::default());
         let left_out = self.fill(message, &mut envelope)?;

@@ -11,12 +11,13 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::{
-    Backoff, Deliveries, Delivery, DeliveryClass, Direction, DropCause, Fabric, FabricError,
-    Outcome, Pattern, Reach, Refusal, RouteId,
+    Backoff, Captures, Deliveries, Delivery, DeliveryClass, Direction, DropCause, Envelope, Fabric,
+    FabricError, Outcome, Pattern, Reach, Refusal, ReservedNames, RouteId, WEIDA,
 };
 
 use super::answers::Answers;
 use super::pace::Pace;
+use super::reserved::check_destination;
 use super::sent::{Sent, address_of, refused};
 use super::{Served, reach_of};
 use crate::amqp10::client::{Fault, NodeSink, ReplyVia, SUBJECT, Wire};
@@ -325,6 +326,18 @@ impl NodeWriter {
         Ok(())
     }
 
+    /// Returns the subject of a message, or its outcome if it cannot be sent.
+    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, Outcome> {
+        let (route, filter) = (&self.config.route, &*self.config.filter);
+        // A subject is data, unless the address makes it the name of a node.
+        let subject = spelled(route, filter, &ReservedNames::NONE, envelope, now)?;
+        let captures = Captures::new(&WEIDA, filter, envelope.topic.as_str());
+        let literal_prefix = || route.topic.literal_prefix(&captures);
+        check_destination(&self.config.address, &subject, literal_prefix)
+            .map_err(|error| Outcome::Dropped(route.reject_reserved(&error)))?;
+        Ok(subject)
+    }
+
     /// Makes a message of a delivery, or says at once what becomes of it.
     fn take(&mut self, delivery: Delivery, writing: &mut Writing) {
         let now = Instant::now();
@@ -335,7 +348,7 @@ impl NodeWriter {
             return;
         }
         let route = &self.config.route;
-        let subject = match spelled(route, &self.config.filter, &envelope, now) {
+        let subject = match self.subject(&envelope, now) {
             Ok(subject) => subject,
             Err(outcome) => {
                 debug!(route = %route.id, ?outcome, "delivery not sent");

@@ -284,6 +284,20 @@ pub(super) fn to_reply(message: Received) -> Reply {
     reply
 }
 
+/// Returns the routing keys that the `CC` and `BCC` headers add to a message.
+pub(super) fn cc_keys(properties: &Properties) -> impl Iterator<Item = &str> {
+    let headers = properties.headers.iter();
+    let keys = headers.flat_map(|(name, value)| match (&**name, value) {
+        ("CC" | "BCC", Value::Array(keys)) => keys.as_slice(),
+        _ => &[],
+    });
+    keys.filter_map(|key| match key {
+        Value::Text(key) => Some(&**key),
+        Value::Octets(key) | Value::Bytes(key) => std::str::from_utf8(key).ok(),
+        _ => None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -297,6 +311,16 @@ mod tests {
         persistent: true,
         allow_cc: false,
     };
+
+    #[test]
+    fn cc_and_bcc_headers_are_routing_keys() {
+        let header = |name: &str, key: &str| (name.into(), Value::Array(vec![key.into()]));
+        let properties = Properties {
+            headers: vec![header("CC", "a"), header("x", "b"), header("BCC", "c")],
+            ..Properties::default()
+        };
+        assert_eq!(cc_keys(&properties).collect::<Vec<_>>(), ["a", "c"]);
+    }
 
     fn envelope() -> Envelope {
         let topic = Topic::new("a").unwrap();

@@ -21,12 +21,13 @@ use weida_bridge::{
     FabricError, Outcome, Pattern, Reach, Refusal, RouteId,
 };
 
-use super::properties::Spelling;
+use super::properties::{Spelling, cc_keys};
 use super::reach_of;
 use super::requests::Answers;
 use crate::amqp091::{
     Answer, BrokerMetrics, Channel, Connection, ConnectionState, ExchangeSink, Fault,
 };
+use crate::bridge::names::reserved_routing_keys;
 use crate::bridge::outbound::{Awaiting, answer_due, spelled};
 use crate::bridge::text::unguessable;
 use sent::{Sent, refused};
@@ -317,7 +318,8 @@ impl Sink {
             return None;
         }
         let route = &self.config.route;
-        let routing_key = match spelled(route, &self.config.filter, &envelope, now) {
+        let reserved = reserved_routing_keys(&self.config.exchange);
+        let routing_key = match spelled(route, &self.config.filter, &reserved, &envelope, now) {
             Ok(key) => key.into(),
             Err(outcome) => {
                 debug!(route = %route.id, ?outcome, "delivery not published");
@@ -330,6 +332,11 @@ impl Sink {
             allow_cc: self.config.allow_cc,
         };
         let (mut properties, left_out) = spelling.of_envelope(&envelope, now);
+        let checked = cc_keys(&properties).try_for_each(|key| reserved.check(key, String::new));
+        if let Err(error) = checked {
+            settle.settle(Outcome::Dropped(route.reject_reserved(&error)));
+            return None;
+        }
         self.metrics.meta_left_out.add(left_out);
         // The same one for every attempt, so that a consumer can tell a second copy.
         properties.message_id.get_or_insert_with(unguessable);

@@ -50,10 +50,10 @@ pub(crate) struct Errand {
 impl Errand {
     pub(super) fn new(broker: &Broker, config: BrokerSink) -> Self {
         Self {
+            last: LastSubject::new(&config.to, &broker.inbox_prefix),
             config,
             domain: broker.jetstream_domain.clone(),
             sync_always: broker.sync_always,
-            last: LastSubject::default(),
             tries: Tries::default(),
         }
     }

@@ -32,7 +32,7 @@ pub(crate) fn sink(
         source,
     })?;
     Ok(match &config.to {
-        Target::Subject => Work::Write(Write::new(config.clone(), deliveries)),
+        Target::Subject => Work::Write(Write::new(broker, config.clone(), deliveries)),
         Target::Ask(_) | Target::Stream(_) | Target::Put { .. } | Target::Get { .. } => {
             let errand = Errand::new(broker, config.clone());
             Work::Errands(Errands::new(errand, deliveries))

@@ -17,7 +17,7 @@ use super::outgoing::outgoing;
 use crate::bridge::names::LastSubject;
 use crate::bridge::settle::{of_unsent, told};
 use crate::client::{
-    BrokerSink, COMPLAINTS_BEHIND, End, Heard, Line, Notice, Role, Seat, Unsent, Wire,
+    Broker, BrokerSink, COMPLAINTS_BEHIND, End, Heard, Line, Notice, Role, Seat, Unsent, Wire,
 };
 use crate::codec::Subject;
 use crate::metrics::Ended;
@@ -46,10 +46,10 @@ struct Batch {
 }
 
 impl Write {
-    pub(super) fn new(config: BrokerSink, deliveries: Deliveries) -> Self {
+    pub(super) fn new(broker: &Broker, config: BrokerSink, deliveries: Deliveries) -> Self {
         Self {
+            last: LastSubject::new(&config.to, &broker.inbox_prefix),
             config,
-            last: LastSubject::default(),
             deliveries,
             number: 0,
         }

@@ -11,7 +11,7 @@ use std::pin::pin;
 
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use weida_bridge::{Claim, DropCause, Outcome, Pattern, RouteId};
 
 use self::old::Old;
@@ -179,7 +179,7 @@ impl Read {
         }
         let bytes = message.payload.len();
         let reply_to = match self.taker.route.pattern {
-            Pattern::Request => match reply_to(&message) {
+            Pattern::Request => match reply_to(self.route(), &message) {
                 None => {
                     metrics.no_reply_subject.add(1);
                     return None;
@@ -270,11 +270,20 @@ impl Read {
     }
 }
 
-/// Where a requester awaits its answer. A message of a stream has an address too, and an answer there would acknowledge it.
-fn reply_to(message: &Incoming) -> ReplyTo {
+/// Returns the subject for the reply, unless it is one of the server's own.
+///
+/// The requester chooses this subject, so it could have the gateway call a system API or write to
+/// a bucket. Requests that the server itself sends are answered below `$SYS._INBOX`.
+fn reply_to(route: &RouteId, message: &Incoming) -> ReplyTo {
     let reply = message.reply.as_deref()?;
-    let answered = !reply.starts_with("$JS.");
-    Subject::parse(reply).ok().filter(|_| answered)
+    if reply.starts_with('$') && !reply.starts_with("$SYS._INBOX.") {
+        // Every message from a stream has such a subject, and a reply would acknowledge it.
+        if !reply.starts_with("$JS.ACK.") {
+            warn!(%route, reply, "request ignored: its reply subject is a system subject");
+        }
+        return None;
+    }
+    Subject::parse(reply).ok()
 }
 
 async fn refuse(line: &Line, metrics: &BrokerMetrics, (reply_to, error): (Subject, ServiceError)) {

@@ -77,6 +77,7 @@ pub(super) fn end(
         place,
         asked: false,
         syncs: client.sync_always,
+        inbox_prefix: client.inbox_prefix.clone(),
         allow_headers: view
             .list("allow_nats_headers")
             .into_iter()

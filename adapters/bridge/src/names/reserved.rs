@@ -1,0 +1,203 @@
+//! Keeps names computed from messages out of a protocol's system and reply spaces.
+//!
+//! The gateway publishes with its own login, which often may administer the broker. A publisher
+//! must not be able to use that login by choosing a topic such as `$JS.API.STREAM.DELETE.ORDERS`.
+
+/// The system and reply spaces of a destination.
+///
+/// A space is identified by the leading segments of its names, such as `$JS` or `_INBOX`. A route
+/// may publish into a space only if its configuration spells out those segments in full.
+///
+/// ```
+/// use weida_bridge::{Captures, ReservedNames, Template, WEIDA};
+///
+/// let reserved = ReservedNames::new(&['.'], &["$*", "_INBOX"]);
+/// let captures = Captures::new(&WEIDA, "up.#", "up.$JS.API.INFO");
+/// for (template, allowed) in [("{rest}", false), ("data.{rest}", true), ("$KV.{rest}", true)] {
+///     let template = Template::parse(template, &WEIDA)?;
+///     let name = template.render(&captures)?;
+///     let checked = reserved.check(&name, || template.literal_prefix(&captures));
+///     assert_eq!(checked.is_ok(), allowed);
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReservedNames {
+    separators: &'static [char],
+    spaces: &'static [&'static str],
+    configured: Option<Box<str>>,
+}
+
+impl ReservedNames {
+    /// No reserved names, for a destination where every name is data.
+    pub const NONE: Self = Self::new(&[], &[]);
+
+    /// Reserves `spaces`, whose segments end at any of `separators`.
+    ///
+    /// An entry that ends in `*` matches any rest of that segment, and each match is a space of
+    /// its own: `$*` reserves `$JS` and `$KV` separately.
+    #[must_use]
+    pub const fn new(separators: &'static [char], spaces: &'static [&'static str]) -> Self {
+        Self {
+            separators,
+            spaces,
+            configured: None,
+        }
+    }
+
+    /// Also reserves the one space that the configuration chooses, such as a NATS inbox prefix.
+    #[must_use]
+    pub fn with_configured(mut self, space: &str) -> Self {
+        self.configured = Some(space.into());
+        self
+    }
+
+    /// Returns the leading segments of `name` that identify its reserved space, if it is in one.
+    /// Of nested spaces, the innermost is returned.
+    #[must_use]
+    pub fn space_of<'n>(&self, name: &'n str) -> Option<&'n str> {
+        let spaces = self.spaces.iter().copied();
+        let ends = spaces
+            .chain(self.configured.as_deref())
+            .filter_map(|space| {
+                let prefix = space.trim_end_matches('*');
+                let rest = name.strip_prefix(prefix)?;
+                let rest_of_segment = rest.find(self.separators).unwrap_or(rest.len());
+                (rest_of_segment == 0 || space.ends_with('*'))
+                    .then_some(prefix.len() + rest_of_segment)
+            });
+        ends.max().map(|end| &name[..end])
+    }
+
+    /// Checks that `name` is outside all reserved spaces, or in one that the route spells out.
+    ///
+    /// `literal_prefix` returns the start of the name that no message can influence; see
+    /// [`Template::literal_prefix`](super::Template::literal_prefix). It is called only for a name
+    /// in a reserved space.
+    ///
+    /// # Errors
+    /// [`ReservedNameError`] if the message had a say in which space the name is in.
+    pub fn check(
+        &self,
+        name: &str,
+        literal_prefix: impl FnOnce() -> String,
+    ) -> Result<(), ReservedNameError> {
+        let Some(space) = self.space_of(name) else {
+            return Ok(());
+        };
+        match literal_prefix().strip_prefix(space) {
+            Some(rest) if rest.starts_with(self.separators) => Ok(()),
+            _ => Err(ReservedNameError {
+                name: name.into(),
+                space: space.into(),
+            }),
+        }
+    }
+}
+
+/// A name computed from a message is in a reserved space that the route does not name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{name:?} is in the reserved space {space:?}; to allow it, write {space:?} literally at the \
+     start of the route's destination name"
+)]
+pub struct ReservedNameError {
+    name: Box<str>,
+    space: Box<str>,
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+    use crate::{Captures, Meta, Template, WEIDA};
+
+    /// Returns the rendered name if it is allowed. The message has the header `h` = `JS`.
+    fn allowed(filter: &str, template: &str, topic: &str) -> Option<String> {
+        let reserved = ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_"]);
+        let reserved = reserved.with_configured("app.inbox");
+        let mut meta = Meta::new();
+        meta.push("h", "JS").unwrap();
+        let captures = Captures::new(&WEIDA, filter, topic).meta(&meta);
+        let template = Template::parse(template, &WEIDA).unwrap();
+        let name = template.render(&captures).unwrap();
+        let checked = reserved.check(&name, || template.literal_prefix(&captures));
+        checked.ok().map(|()| name)
+    }
+
+    #[test]
+    fn a_message_cannot_choose_a_reserved_space() {
+        for (filter, template, topic) in [
+            ("#", "{topic}", "$JS.API.INFO"),
+            ("", "{topic}", "$JS"),
+            ("#", "{topic}", "_INBOX_app.1"),
+            ("#", "{topic}", "_R_.1"),
+            ("up.#", "{rest}", "up.$SYS.REQ"),
+            ("*.API.#", "{topic}", "$JS.API.INFO"),
+            ("*", "{1}.API.INFO", "$JS"),
+            // The literal text is only part of the segment, or is not at the start.
+            ("*", "${1}.API", "JS"),
+            ("*", "$JS{1}.API", "C"),
+            ("*", "_IN{1}.x", "BOX"),
+            ("#", "${meta.h}.API", "x"),
+            ("up.#", "{rest}.$JS.API", "up"),
+            ("#", "app.{topic}", "inbox.1"),
+            // The filter names a space, but the template does not carry it over.
+            ("$KV.#", "{rest}", "$KV.$JS.API"),
+            ("$KV.#", "{rest}", "$KV.$KV.other"),
+            // A spooled message can be older than the filter, and a queue has other bindings.
+            ("$KV.#", "{topic}", "$JS.API.INFO"),
+            ("$JS.EVENT.#", "{topic}", "$JS.API.INFO"),
+        ] {
+            let name = allowed(filter, template, topic);
+            assert_eq!(name, None, "{filter} to {template}");
+        }
+    }
+
+    #[test]
+    fn a_route_can_name_a_reserved_space() {
+        for (filter, template, topic, name) in [
+            ("#", "$JS.API.INFO", "x", "$JS.API.INFO"),
+            ("#", "$x", "x", "$x"),
+            ("#", "$KV.cfg.{rest}", "a.b", "$KV.cfg.a.b"),
+            ("up.#", "$KV.{rest}", "up", "$KV"),
+            ("*", "_INBOX.{1}", "a", "_INBOX.a"),
+            ("#", "app.inbox.{topic}", "1", "app.inbox.1"),
+            ("$KV.cfg.#", "{topic}", "$KV.cfg.a", "$KV.cfg.a"),
+            ("$SRV.*", "{topic}", "$SRV.PING", "$SRV.PING"),
+            ("inbox.*", "app.{topic}", "inbox.1", "app.inbox.1"),
+        ] {
+            assert_eq!(allowed(filter, template, topic).as_deref(), Some(name));
+        }
+    }
+
+    #[test]
+    fn similar_names_are_data() {
+        for topic in ["", "a.$JS", "a$", "%24JS.x", "_R_x.1", "app", "app.inboxes"] {
+            assert_eq!(allowed("#", "{topic}", topic).as_deref(), Some(topic));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn an_allowed_system_name_starts_with_text_of_the_route(
+            filter in select(vec!["*.#", "$KV.*.#", "up.*.#"]),
+            template in proptest::collection::vec(
+                select(vec!["{topic}", "{rest}", "{1}", "${1}", "$K{1}", "$KV", "$JS", "a"]),
+                1..4,
+            ),
+            topic in proptest::collection::vec(
+                select(vec!["$KV", "$JS", "KV", "V", "up", "$", ""]),
+                3..6,
+            ),
+        ) {
+            let name = allowed(filter, &template.join("."), &topic.join("."));
+            if let Some(name) = name.filter(|name| name.starts_with('$')) {
+                let written = if template[0] == "{topic}" { filter } else { template[0] };
+                prop_assert_eq!(name.split('.').next(), written.split('.').next());
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! A publisher cannot steer a route into the system or reply subjects of a NATS server.
+
+use futures_util::StreamExt;
+use tokio::time::timeout;
+use weida_testkit::{NatsServer, NatsVersion};
+
+use super::Other;
+use crate::world::{Gateway, PATIENCE, admin_port};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_route_that_names_a_reserved_space_publishes_there() {
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let other = Other::at(&server).await;
+    for (stream, subjects) in [
+        ("IN", "in.>"),
+        ("CONFIG", "config.>"),
+        ("DATA", "data.>"),
+        ("ORDERS", "orders.>"),
+        ("KV_cfg", "$KV.cfg.>"),
+    ] {
+        other.stream(stream, &[subjects]).await;
+    }
+    let mut inbox = other.0.subscribe("gw.inbox.forged").await.unwrap();
+    for subject in [
+        "in.$JS.API.STREAM.DELETE.ORDERS",
+        "in.$KV.cfg.forged",
+        "in.gw.inbox.forged",
+        "in.data.1",
+        "config.mode",
+    ] {
+        // The server deletes a stream only if the request has no payload.
+        other.0.request(subject, "".into()).await.unwrap();
+    }
+    let gateway = Gateway::run(&format!(
+        r##"
+[gateway]
+data_dir = "data"
+[[broker]]
+name = "n"
+protocol = "nats"
+url = "{}"
+nats = {{ inbox_prefix = "gw.inbox" }}
+[[route]]
+name = "data"
+from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
+to = {{ broker = "n", subject = "{{rest}}", expect_stream = "DATA" }}
+dead_letter = {{ to = "store" }}
+allow_cycle = true
+[[route]]
+name = "config"
+from = {{ broker = "n", stream = "CONFIG", consumer = "weida", filter_subject = ["config.>"], provision = "ensure" }}
+to = {{ broker = "n", subject = "$KV.cfg.{{rest}}", expect_stream = "KV_cfg" }}
+[admin]
+bind = "127.0.0.1:{}"
+"##,
+        server.url(),
+        admin_port()
+    ))
+    .await;
+
+    let terminated = r#"weida_gateway_nats_terminated_total{broker="n"}"#;
+    gateway.metric_reaches(terminated, 3.0).await;
+    other.keeps("DATA", 1).await;
+    other.keeps("KV_cfg", 1).await;
+    assert_eq!(
+        other.all("KV_cfg", 1).await[0].subject.as_str(),
+        "$KV.cfg.mode"
+    );
+    assert_eq!(other.kept("ORDERS").await, 0, "the stream still exists");
+    other
+        .0
+        .publish("gw.inbox.forged", "marker".into())
+        .await
+        .unwrap();
+    let first = timeout(PATIENCE, inbox.next()).await.unwrap().unwrap();
+    assert_eq!(first.payload, "marker");
+    gateway.law_holds().await;
+}
