@@ -1,10 +1,10 @@
-//! Last-value cache: whoever subscribes gets the last value of the topic at once.
+//! Last-value cache: a new subscriber immediately receives the latest value of its topic.
 //!
-//! A proxy with a memory: SUB on one side, XPUB on the other. With `xpub_manual_last_value` the first message after a
-//! subscription was applied goes to the new subscriber only; the others have it already.
+//! The cache sits between a SUB and an XPUB socket. With `xpub_manual_last_value`, the first message
+//! after an admission goes only to the new subscriber.
 //!
-//! Claims: a subscriber that comes after the last change has its value without waiting for the next one, and nobody gets a
-//! value twice.
+//! The example checks that a late subscriber gets the value without waiting for the next update, and
+//! that no subscriber gets a value twice.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -31,9 +31,10 @@ async fn cache(front: SubSocket, mut back: XPubSocket) -> Result<(), ZmqError> {
             }
             event = back.recv() => {
                 if let XPubEvent::Subscribe { prefix, token, .. } = event?
-                    && back.apply_event(token, &prefix).is_ok()
+                    && back.admit(token, &prefix)
                 {
-                    // Without a value yet the bare topic ends the moment in which only the new one is served.
+                    // The next message goes to the new subscriber only. With no cached value, send
+                    // the bare topic so that the next update still reaches all subscribers.
                     let value = last.get(&prefix).cloned().unwrap_or_else(|| prefix.into());
                     back.send(value).await?;
                 }
@@ -49,7 +50,7 @@ fn subscribe(context: &Context, topic: &str) -> Result<SubSocket, ZmqError> {
     Ok(sub)
 }
 
-/// The value of the next message; the topic itself while there is none.
+/// Returns the value of the next message, or the topic if no value was cached.
 async fn value(sub: &SubSocket) -> Result<String, Box<dyn Error>> {
     let message = timeout(Duration::from_secs(5), sub.recv()).await??;
     let value = message.frames().last().ok_or("no frame")?;
@@ -67,7 +68,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     publisher.wait_for_subscribers(b"", 1).await?;
     let mut options = SocketOptions::default();
     options.xpub_manual_last_value = true;
-    let back = XPubSocket::with_options(&context, options)?;
+    let back = XPubSocket::with_admission(&context, options)?;
     back.bind(BACK)?;
 
     let scene = async {
@@ -76,22 +77,18 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
                 .send(Message::multipart(["EUR".to_owned(), price.to_string()]))
                 .await?;
         }
-        // Nothing is published while they come.
+        // Nothing is published while the subscribers join.
         let mut subs = vec![subscribe(&context, "EUR")?];
-        // The first one may see the last changes pass.
+        // The first subscriber may still see the last few updates.
         while value(&subs[0]).await? != "10" {}
         for _ in 0..2 {
             let sub = subscribe(&context, "EUR")?;
-            assert_eq!(
-                value(&sub).await?,
-                "10",
-                "without waiting for the next change"
-            );
+            assert_eq!(value(&sub).await?, "10", "expected the cached value");
             subs.push(sub);
         }
         publisher.send(Message::multipart(["EUR", "11"])).await?;
         for sub in &subs {
-            assert_eq!(value(sub).await?, "11", "and not 10 again");
+            assert_eq!(value(sub).await?, "11", "the cached value was repeated");
         }
         Ok::<_, Box<dyn Error>>(subs.len())
     };
@@ -101,7 +98,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     };
     writeln!(
         std::io::stdout(),
-        "{served} late subscribers had the last value at once"
+        "{served} late subscribers received the cached value immediately"
     )?;
     Ok(())
 }

@@ -1,23 +1,28 @@
-//! A ZeroMQ publisher that says no: a subscriber asks for what is not its own, and is told why it gets nothing.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! A publisher that admits only `public.` topics, and a subscriber that asks for something else.
+#![expect(clippy::print_stdout, reason = "the example prints its result")]
 
-use weida_zmq::{Context, EventKind, SubSocket, XPubEvent, XPubSocket};
+use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let context = Context::new();
-    let mut publisher = XPubSocket::new(&context)?;
+    let mut publisher = XPubSocket::with_admission(&context, SocketOptions::default())?;
     let endpoint = publisher.bind("tcp://127.0.0.1:*")?;
 
-    let eve = SubSocket::new(&context)?;
-    let mut told = eve.monitor(EventKind::PeerError as u32);
-    eve.subscribe("secret.")?;
-    eve.connect(&endpoint)?;
+    let subscriber = SubSocket::new(&context)?;
+    subscriber.subscribe("secret.")?;
+    subscriber.connect(&endpoint)?;
 
-    if let XPubEvent::Subscribe { prefix, peer, .. } = publisher.recv().await? {
-        println!("{:?} asks for {prefix:?}", peer.remote_address);
-        publisher.refuse("not allowed")?;
+    if let XPubEvent::Subscribe { prefix, token, .. } = publisher.recv().await? {
+        if prefix.starts_with(b"public.") {
+            publisher.admit(token, &prefix);
+        } else {
+            // Fails only if the peer has already disconnected.
+            publisher.refuse("not allowed").ok();
+        }
     }
-    println!("eve is told: {}", told.next().await.ok_or("closed")?.detail);
+    if let Err(error) = subscriber.recv().await {
+        println!("{error}"); // refused by tcp://127.0.0.1:PORT: not allowed
+    }
     Ok(())
 }

@@ -18,6 +18,19 @@ pub enum Error {
     /// The peer that was asked went away before it replied.
     #[error("the asked peer is gone")]
     PeerLost,
+    /// A peer refused this socket, and no other peer is connected or can still connect.
+    ///
+    /// The peer sent `ERROR`, for example to refuse a subscription or a login, or the handshake
+    /// showed that the two sockets are incompatible. The socket does not reconnect to that
+    /// endpoint. Calls that would wait for a peer return this error until the application binds,
+    /// connects, or disconnects the endpoint. Messages that arrived earlier are received first.
+    #[error("refused by {endpoint}: {reason}")]
+    Refused {
+        /// The endpoint that was passed to `connect`.
+        endpoint: String,
+        /// The reason that the peer sent, or the cause of the handshake failure.
+        reason: String,
+    },
     /// The context was shut down or the socket closed (`ETERM`).
     #[error("context terminated")]
     Terminated,

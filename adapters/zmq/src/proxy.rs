@@ -169,7 +169,7 @@ impl ProxyControl {
 ///
 /// # Errors
 ///
-/// What ended it, usually [`Error::Terminated`].
+/// What ended it, usually [`Error::Terminated`], or [`Error::Refused`] if either socket was refused.
 ///
 /// # Cancel safety
 ///

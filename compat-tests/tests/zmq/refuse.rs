@@ -12,7 +12,7 @@ use crate::peer::{LIMIT, Library, Peer};
 async fn refuse_all(options: SocketOptions) -> (serde_json::Value, u64) {
     let mut peer = Peer::start(Library::Wheel).await;
     let context = Context::new();
-    let mut xpub = XPubSocket::with_options(&context, options).unwrap();
+    let mut xpub = XPubSocket::with_admission(&context, options).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     peer.job(&json!({
         "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
@@ -53,6 +53,47 @@ async fn zmq_14_libzmq_comes_back_and_is_slowed_down() {
     );
 }
 
+/// A second libzmq subscriber receives nothing on an admitted prefix, however often it reconnects.
+#[tokio::test]
+async fn libzmq_receives_only_after_its_own_admission() {
+    let mut admitted = Peer::start(Library::Wheel).await;
+    let mut intruder = Peer::start(Library::Wheel).await;
+    let context = Context::new();
+    let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
+    let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
+    let watch = json!({
+        "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
+    });
+    admitted.job(&watch).await;
+    let first = timeout(LIMIT, xpub.recv()).await.unwrap().unwrap();
+    let XPubEvent::Subscribe { prefix, token, .. } = first else {
+        panic!("{first:?}");
+    };
+    xpub.send("secret before admission").await.unwrap();
+    assert!(xpub.admit(token, prefix));
+    xpub.send("secret").await.unwrap();
+
+    intruder.job(&watch).await;
+    let done = intruder.done();
+    tokio::pin!(done);
+    let intruder_saw = loop {
+        tokio::select! {
+            result = &mut done => break result,
+            event = xpub.recv() => {
+                if let XPubEvent::Subscribe { .. } = event.unwrap() {
+                    xpub.send("secret").await.unwrap();
+                    // A leaked message would be written now; the refusal would discard it.
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    xpub.refuse("not allowed").ok();
+                }
+            }
+        }
+    };
+    assert_eq!(intruder_saw["messages"], json!([]));
+    assert!(xpub.counters().refused >= 2, "{intruder_saw}");
+    assert_eq!(admitted.done().await["messages"][0], "secret");
+}
+
 /// With hold-down the second try meets ERROR in the handshake, and libzmq never tries again.
 #[tokio::test]
 async fn zmq_14_hold_down_ends_the_tries_of_libzmq() {
@@ -73,7 +114,7 @@ async fn zmq_14_the_zeromq_crate_is_closed_without_a_reason_and_comes_back() {
     use zeromq::{Socket, SocketRecv};
 
     let context = Context::new();
-    let mut xpub = XPubSocket::new(&context).unwrap();
+    let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let mut refused = zeromq::SubSocket::new();
     refused.connect(endpoint.as_str()).await.unwrap();

@@ -26,7 +26,7 @@ use super::sink::Sink;
 use super::station::Station;
 use super::subscriber::Subscriber;
 use super::workers::{Pending, Workers};
-use crate::context::Context;
+use crate::context::{Context, lock};
 use crate::endpoint::{Endpoint, Role};
 use crate::engine::listen::open_tcp;
 use crate::error::Error;
@@ -432,6 +432,8 @@ fn station(
         let socket = Arc::clone(&socket.name);
         ConfigError::Socket { socket, source }
     })?;
+    // `Station::dial_again` retries refused endpoints, so a refusal must not end the socket's task.
+    lock(&handle.shared.core).owner_reconnects = true;
     metrics.reads(&handle.shared);
     if let Some(door) = door {
         let _: Result<(), _> = door.socket.set(Arc::downgrade(&handle.shared)); // there is one

@@ -302,7 +302,8 @@ impl Core {
     /// Takes a connection off its pipe. What was received stays readable.
     pub(crate) fn detach(&mut self, key: PeerKey, in_flight: u64) {
         self.counters.lost_in_flight += in_flight;
-        let personal = self.kind == SocketType::Rep || self.kind.addresses_peers();
+        let personal =
+            self.kind == SocketType::Rep || self.kind.addresses_peers() || self.admission;
         let keeps_names = self.kind == SocketType::Router && !self.options.immediate;
         let Some(pipe) = self.current(key) else {
             return;
@@ -311,7 +312,7 @@ impl Core {
         (pipe.parked, pipe.lent, pipe.awaited) = (false, false, false);
         let begun = matches!(pipe.control.front(), Some(Control::Rest(_)));
         pipe.control.clear();
-        let refused = matches!(pipe.ending.take(), Some(Ending::Refuse { .. }));
+        pipe.ending = None;
         let dialed = pipe.dialed && !pipe.gone;
         // A queue survives its connections where one knows for whom it is. An answer is for who asked: the next one at the same
         // endpoint may be somebody else. [zmq 5]
@@ -324,7 +325,7 @@ impl Core {
         self.counters.lost_on_disconnect += lost;
         self.counters.lost_in_flight += u64::from(begun);
         self.connected = self.connected.saturating_sub(1);
-        self.forget_subscriptions(key.pipe, !refused);
+        self.forget_subscriptions(key.pipe);
         self.tell_of_the_end(key.pipe, dialed);
         let unsent_request = self.has_pending(key.pipe);
         if let Some(asked) = &mut self.asked
@@ -398,7 +399,7 @@ impl Core {
     }
 
     /// Queues what a publisher hears when a peer leaves.
-    fn forget_subscriptions(&mut self, id: u64, events: bool) {
+    pub(super) fn forget_subscriptions(&mut self, id: u64) {
         if !self.kind.is_publisher() && self.kind != SocketType::Radio {
             return;
         }
@@ -417,7 +418,7 @@ impl Core {
                 left.push(prefix);
             }
         }
-        if !events || self.kind != SocketType::XPub {
+        if self.kind != SocketType::XPub {
             return;
         }
         if self.is_manual() {

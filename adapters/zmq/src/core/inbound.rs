@@ -315,13 +315,20 @@ impl Core {
             _ => {}
         }
         let Some((key, item, peer)) = self.next_in() else {
-            return Ok(None);
+            let Some(refusal) = self.refusal() else {
+                return Ok(None);
+            };
+            // A pending request will never be answered, so REQ may send again.
+            self.asked = None;
+            return Err(refusal);
         };
         let Some(peer) = peer else {
             return Ok(None);
         };
         Ok(Some(match item {
-            Inbound::Subscribe(prefix) => Received::Subscribe { prefix, peer, key },
+            Inbound::Subscribe(prefix) | Inbound::Resubscribe(prefix) => {
+                Received::Subscribe { prefix, peer, key }
+            }
             Inbound::Unsubscribe(prefix) => Received::Unsubscribe { prefix, peer, key },
             Inbound::Message(frames) => {
                 let frames = self.shown(key, frames, &peer);

@@ -117,7 +117,13 @@ pub(crate) struct Core {
     reply_to: Option<Envelope>,
     last_value: Option<PeerKey>,
     last_event: Option<PeerKey>,
+    /// Whether this XPUB was created by `with_admission`.
+    pub(crate) admission: bool,
     pub(crate) refusals: Refusals,
+    /// Set while every endpoint has failed permanently and at least one of them refused us.
+    refused: Option<Error>,
+    /// Whether the owner reconnects failed endpoints itself, so calls wait instead of failing.
+    pub(crate) owner_reconnects: bool,
     pub(crate) counters: Counters,
     pub(crate) terminated: bool,
     connected: usize,
@@ -159,7 +165,10 @@ impl Core {
             reply_to: None,
             last_value: None,
             last_event: None,
+            admission: false,
             refusals: Refusals::default(),
+            refused: None,
+            owner_reconnects: false,
             counters: Counters::default(),
             terminated: false,
             connected: 0,
@@ -229,6 +238,21 @@ impl Core {
         self.recall.store(true, Ordering::Relaxed);
         self.readable.notify_waiters();
         self.writable.notify_waiters();
+    }
+
+    /// Records whether the socket's endpoints have refused it, and wakes waiting calls if so.
+    pub(crate) fn set_refused(&mut self, refused: Option<Error>) {
+        self.refused = refused;
+        if self.refused.is_some() {
+            self.readable.notify_waiters();
+            self.writable.notify_waiters();
+        }
+    }
+
+    /// Returns the error for a call that would otherwise wait forever for a peer.
+    pub(crate) fn refusal(&self) -> Option<Error> {
+        let hopeless = self.connected == 0 && !self.owner_reconnects;
+        self.refused.as_ref().filter(|_| hopeless).cloned()
     }
 
     /// The application has seen this peer subscribe.

@@ -84,7 +84,7 @@ impl Core {
                 return Ok(id);
             }
         }
-        Err((Error::Again, frames))
+        Err((self.refusal().unwrap_or(Error::Again), frames))
     }
 
     fn ask(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
@@ -180,7 +180,11 @@ impl Core {
         let mut targets = std::mem::take(&mut self.scratch);
         targets.clear();
         if let Some(key) = self.last_value {
-            if self.current(key).is_some() {
+            if self.admission {
+                self.subscriptions.matching(frames.first(), &mut targets);
+                targets.retain(|id| *id == key.pipe);
+                targets.dedup();
+            } else if self.current(key).is_some() {
                 targets.push(key.pipe);
             }
         } else if self.kind == SocketType::Radio {

@@ -29,6 +29,8 @@ fn cost(frames: &Frames) -> usize {
 pub(crate) enum Inbound {
     Message(Frames),
     Subscribe(Bytes),
+    /// A subscription that an earlier `Subscribe` covers, so it has no `Unsubscribe` of its own.
+    Resubscribe(Bytes),
     Unsubscribe(Bytes),
 }
 
@@ -36,7 +38,9 @@ impl Inbound {
     fn cost(&self) -> usize {
         match self {
             Self::Message(frames) => cost(frames),
-            Self::Subscribe(prefix) | Self::Unsubscribe(prefix) => prefix.len() + FRAME_COST,
+            Self::Subscribe(prefix) | Self::Resubscribe(prefix) | Self::Unsubscribe(prefix) => {
+                prefix.len() + FRAME_COST
+            }
         }
     }
 }

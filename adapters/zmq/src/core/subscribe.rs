@@ -1,5 +1,7 @@
 //! Subscriptions: what peers want from a publisher, and what a subscriber wants from its peers. [zmq 6]
 
+use std::collections::{HashMap, VecDeque};
+
 use bytes::Bytes;
 
 use super::attach::subscription;
@@ -79,13 +81,14 @@ impl Core {
         // The prefix outlives the buffer it was read into.
         let prefix = Bytes::copy_from_slice(&prefix);
         if manual {
-            pipe.asked.insert(prefix.clone());
-            self.event(id, Inbound::Subscribe(prefix));
+            let is_new = pipe.asked.insert(prefix.clone());
+            self.event(id, subscribe_event(prefix, is_new));
             return Ok(());
         }
-        let (_, first) = self.apply_to(id, &prefix);
+        let (new_for_peer, first) = self.apply_to(id, &prefix);
         if first || self.options.xpub_verbose || self.options.xpub_verboser {
-            self.event(id, Inbound::Subscribe(prefix));
+            let is_new = first || (new_for_peer && self.options.xpub_verboser);
+            self.event(id, subscribe_event(prefix, is_new));
         }
         self.writable.notify_waiters();
         Ok(())
@@ -100,6 +103,12 @@ impl Core {
     }
 
     pub(super) fn cancelled(&mut self, id: u64, prefix: &[u8]) -> Result<(), Violation> {
+        if self.admission
+            && self.subscriptions.remove(prefix, id, true).is_some()
+            && let Some(pipe) = self.pipes.get_mut(&id)
+        {
+            pipe.prefixes.remove(prefix);
+        }
         if self.is_manual() {
             if self
                 .pipes
@@ -135,12 +144,23 @@ impl Core {
 
     /// Subscribes a peer on behalf of a manual publisher.
     pub(crate) fn apply(&mut self, key: PeerKey, prefix: &Bytes) -> Result<(), RefuseError> {
-        self.current(key).ok_or(RefuseError::NoPeer)?;
+        if self.is_ending(key) {
+            return Err(RefuseError::NoPeer);
+        }
         self.apply_to(key.pipe, prefix);
+        self.writable.notify_waiters();
         if self.options.xpub_manual_last_value {
             self.last_value = Some(key);
         }
         Ok(())
+    }
+
+    /// Applies a subscription if the peer has requested it and not cancelled it since.
+    pub(crate) fn admit(&mut self, key: PeerKey, prefix: &[u8]) -> bool {
+        let requested = self
+            .current(key)
+            .and_then(|pipe| pipe.asked.get(prefix).cloned());
+        requested.is_some_and(|prefix| self.apply(key, &prefix).is_ok())
     }
 
     /// Takes a subscription of a peer back on behalf of a manual publisher; says whether there was one.
@@ -192,28 +212,14 @@ impl Core {
     }
 
     fn refuse_pipe(&mut self, id: u64, reason: &str, delay: Duration) {
+        self.forget_subscriptions(id);
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return;
         };
-        let prefixes = std::mem::take(&mut pipe.prefixes);
-        pipe.asked.clear();
-        // What it still asked for can no longer be answered.
-        let unread = pipe.discard_in();
-        self.counters.lost_unread += unread;
-        let mut left = Vec::new();
-        for prefix in prefixes {
-            if self
-                .subscriptions
-                .remove(&prefix, id, true)
-                .is_some_and(|(_, last)| last)
-            {
-                left.push(prefix);
-            }
-        }
-        if self.options.xpub_verboser {
-            for prefix in left {
-                self.event(id, Inbound::Unsubscribe(prefix));
-            }
+        let events = remaining_events(&pipe.inbox);
+        self.counters.lost_unread += pipe.discard_in();
+        for event in events {
+            self.event(id, event);
         }
         let reason = printable_reason(reason);
         self.counters.lost_on_refuse += self.end(id, Ending::Refuse { reason, delay });
@@ -260,9 +266,41 @@ impl Core {
     }
 }
 
+const fn subscribe_event(prefix: Bytes, is_new: bool) -> Inbound {
+    if is_new {
+        Inbound::Subscribe(prefix)
+    } else {
+        Inbound::Resubscribe(prefix)
+    }
+}
+
+/// Reduces a refused peer's unread items to the events that the application still needs.
+///
+/// Messages are dropped, and so is each subscription that both starts and ends among the items:
+/// the application has not seen it and can no longer answer it.
+fn remaining_events(unread: &VecDeque<Inbound>) -> Vec<Inbound> {
+    let mut events = Vec::new();
+    // The position of each prefix's latest unmatched `Subscribe` in `events`.
+    let mut started = HashMap::new();
+    for item in unread {
+        match item {
+            Inbound::Message(_) | Inbound::Resubscribe(_) => {}
+            Inbound::Subscribe(prefix) => {
+                started.insert(prefix, events.len());
+                events.push(Some(Inbound::Subscribe(prefix.clone())));
+            }
+            Inbound::Unsubscribe(prefix) => match started.remove(prefix) {
+                Some(at) => events[at] = None,
+                None => events.push(Some(Inbound::Unsubscribe(prefix.clone()))),
+            },
+        }
+    }
+    events.into_iter().flatten().collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeSet, VecDeque};
+    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
     use tokio::sync::Notify;

@@ -78,7 +78,7 @@ pub(crate) async fn run(
                     }
                 };
                 if let Some(reason) = fatal {
-                    shared.set_state(pipe, EndpointState::Failed { reason });
+                    shared.set_refused(pipe, reason);
                     break;
                 }
                 if stop {

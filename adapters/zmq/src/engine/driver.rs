@@ -182,7 +182,7 @@ impl Connection {
         let (detail, fatal) = match &outcome {
             Finish::Stopped => (String::new(), None),
             Finish::Closed(detail) => (detail.clone(), None),
-            Finish::Fatal(detail) => (detail.clone(), Some(detail.clone())),
+            Finish::Fatal(detail) => (format!("peer error: {detail}"), Some(detail.clone())),
         };
         self.shared.emit_peer(
             EventKind::Disconnected,

@@ -112,8 +112,18 @@ pub(crate) async fn run(
     };
     report(shared, endpoint, &violation);
     Err(Failed {
-        fatal: violation.stops_dialling().then(|| violation.to_string()),
+        fatal: violation.stops_dialling().then(|| fatal_reason(violation)),
     })
+}
+
+fn fatal_reason(violation: Violation) -> String {
+    match violation {
+        Violation::PeerError { reason } => match reason.as_str() {
+            "300" | "400" | "500" => format!("authentication failed with ZAP status {reason}"),
+            _ => reason,
+        },
+        violation => violation.to_string(),
+    }
 }
 
 fn report(shared: &Shared, endpoint: &str, violation: &Violation) {

@@ -103,8 +103,8 @@ pub(crate) async fn run(
                 0,
                 reason.clone(),
             );
-            shared.set_state(pipe, EndpointState::Failed { reason });
             lock(&shared.core).drop_pipe(pipe);
+            shared.set_refused(pipe, reason);
             drop(other);
             lingers(&mut phase).await;
             break;
@@ -133,15 +133,24 @@ pub(crate) async fn run(
                     biased;
                     () = cut(phase.clone()) => None,
                     () = cut(binding.phase.clone()) => None,
-                    end = a.pour(&b) => end,
-                    end = b.pour(&a) => end,
+                    end = a.pour(&b) => end.map(Refusal::ByUs),
+                    end = b.pour(&a) => end.map(Refusal::ByPeer),
                 };
                 lock(&shared.core).detach(here, 0);
                 lock(&other.core).detach(there, 0);
                 both(EventKind::Disconnected);
-                if let Some(reason) = refused {
-                    shared.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
-                    shared.set_state(pipe, EndpointState::Failed { reason });
+                if let Some(refusal) = refused {
+                    lock(&shared.core).drop_pipe(pipe);
+                    match refusal {
+                        Refusal::ByPeer(reason) => {
+                            shared.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
+                            shared.set_refused(pipe, reason);
+                        }
+                        Refusal::ByUs(reason) => {
+                            other.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
+                            shared.set_state(pipe, EndpointState::Failed { reason });
+                        }
+                    }
                     drop(other);
                     lingers(&mut phase).await;
                     break;
@@ -194,6 +203,12 @@ async fn find(
             }
         }
     }
+}
+
+/// A refusal and its reason, as seen by the connecting socket.
+enum Refusal {
+    ByUs(String),
+    ByPeer(String),
 }
 
 type Attached = (PeerKey, Arc<PeerInfo>);

@@ -62,6 +62,8 @@ pub(crate) struct EndpointEntry {
     pub(crate) pipe: Option<u64>,
     pub(crate) phase: watch::Sender<Phase>,
     pub(crate) state: EndpointState,
+    /// Whether the endpoint failed because of the peer, and not because of a reconnect option.
+    pub(crate) refused: bool,
     /// Listed and findable; false after unbind and disconnect.
     pub(crate) listed: bool,
 }
@@ -272,6 +274,38 @@ impl Shared {
         {
             entry.state = state;
         }
+        self.update_refused();
+    }
+
+    /// Marks a connect endpoint as failed because its peer refused this socket.
+    pub(crate) fn set_refused(&self, pipe: u64, reason: String) {
+        for entry in lock(&self.endpoints).iter_mut() {
+            entry.refused |= entry.pipe == Some(pipe);
+        }
+        self.set_state(pipe, EndpointState::Failed { reason });
+    }
+
+    /// Tells the core whether a refusal has left the socket without a usable endpoint.
+    pub(crate) fn update_refused(&self) {
+        // Held while the core is updated, so that concurrent updates apply in order.
+        let entries = lock(&self.endpoints);
+        let mut refused = None;
+        for entry in entries.iter().filter(|entry| entry.listed) {
+            match &entry.state {
+                EndpointState::Failed { reason } if entry.refused => {
+                    refused = Some(Error::Refused {
+                        endpoint: entry.name.clone(),
+                        reason: reason.clone(),
+                    });
+                }
+                EndpointState::Failed { .. } => {}
+                EndpointState::Active | EndpointState::Connecting => {
+                    refused = None;
+                    break;
+                }
+            }
+        }
+        lock(&self.core).set_refused(refused);
     }
 }
 

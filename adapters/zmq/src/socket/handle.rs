@@ -135,8 +135,11 @@ impl Handle {
             pipe,
             phase,
             state,
+            refused: false,
             listed: true,
         });
+        drop(entries);
+        self.shared.update_refused();
         watcher
     }
 
@@ -197,6 +200,7 @@ impl Handle {
                 let phase = self.add_entry(text, true, None);
                 if let Err(error) = inproc::bind(&self.shared, name, phase) {
                     lock(&self.shared.endpoints).pop();
+                    self.shared.update_refused();
                     return Err(error);
                 }
                 return Ok(BoundEndpoint(text.to_owned()));
@@ -271,6 +275,7 @@ impl Handle {
         entry.listed = false;
         let (phase, pipe) = (entry.phase.clone(), entry.pipe);
         drop(entries);
+        self.shared.update_refused();
         if let Some(pipe) = pipe {
             lock(&self.shared.core).retire(pipe);
         }
@@ -398,6 +403,9 @@ impl Handle {
                 }
                 if ready(&mut core) {
                     return Ok(());
+                }
+                if let Some(refusal) = core.refusal() {
+                    return Err(refusal);
                 }
             }
             changed.await;

@@ -145,7 +145,7 @@ macro_rules! socket {
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Terminated`].
+            /// [`crate::Error::Refused`] and [`crate::Error::Terminated`].
             ///
             /// # Cancel safety
             ///
@@ -174,7 +174,8 @@ macro_rules! sends {
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] after `send_timeout`, [`crate::Error::Terminated`], and what the type adds.
+            /// [`crate::Error::Again`] after `send_timeout`, [`crate::Error::Refused`],
+            /// [`crate::Error::Terminated`], and what the type adds.
             ///
             /// # Cancel safety
             ///
@@ -210,7 +211,8 @@ macro_rules! receives {
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] after `recv_timeout`, [`crate::Error::Terminated`], and what the type adds.
+            /// [`crate::Error::Again`] after `recv_timeout`, [`crate::Error::Refused`],
+            /// [`crate::Error::Terminated`], and what the type adds.
             ///
             /// # Cancel safety
             ///
@@ -225,7 +227,7 @@ macro_rules! receives {
             ///
             /// # Errors
             ///
-            /// [`crate::Error::Again`] when there is none.
+            /// [`crate::Error::Again`] when there is none, otherwise as `recv`.
             pub fn try_recv(&self) -> Result<$crate::Message, $crate::Error> {
                 self.handle.try_recv().map($crate::socket::handle::message)
             }

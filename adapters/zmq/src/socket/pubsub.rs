@@ -8,10 +8,11 @@ use tokio::time::Instant;
 use super::halves::SendHalf;
 use super::handle::{Handle, message};
 use super::macros::{receives, sends, socket, splits};
-use crate::context::lock;
+use crate::context::{Context, lock};
 use crate::core::{PeerKey, Received};
 use crate::error::{Error, RefuseError};
 use crate::message::{Message, PeerInfo};
+use crate::options::SocketOptions;
 use crate::zmtp::SocketType;
 
 socket! {
@@ -41,6 +42,9 @@ sends!(PubSocket);
 socket! {
     /// Receives messages whose first frame starts with one of its subscriptions.
     ///
+    /// If the publisher refuses a subscription and no other connection remains, `recv` returns
+    /// [`Error::Refused`] with the publisher's reason.
+    ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
     /// use weida_zmq::{Context, Message, PubSocket, SubSocket};
@@ -62,29 +66,32 @@ socket! {
 receives!(SubSocket);
 
 socket! {
-    /// A publisher that sees who subscribes to what, and can say no.
+    /// A publisher that receives subscriptions as events and can admit or refuse them.
+    ///
+    /// Use [`with_admission`](Self::with_admission) to control who receives what. A socket from
+    /// `new` behaves like libzmq's XPUB: subscriptions take effect immediately, and only the first
+    /// subscriber to a prefix raises an event. That is the right choice for a [`crate::proxy()`].
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
     /// use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
     ///
     /// let context = Context::new();
-    /// let mut options = SocketOptions::default();
-    /// options.xpub_manual = true; // nothing is sent before it is allowed
-    /// let mut publisher = XPubSocket::with_options(&context, options)?;
+    /// let mut publisher = XPubSocket::with_admission(&context, SocketOptions::default())?;
     /// publisher.bind("inproc://feed")?;
     /// let sub = SubSocket::new(&context)?;
-    /// sub.subscribe("free.")?;
+    /// sub.subscribe("public.")?;
     /// sub.connect("inproc://feed")?;
     /// if let XPubEvent::Subscribe { prefix, token, .. } = publisher.recv().await? {
-    ///     let answered = match prefix.starts_with(b"free.") {
-    ///         true => publisher.apply_event(token, &prefix).map(drop),
-    ///         false => publisher.refuse_event(token, "not allowed").map(drop),
-    ///     };
-    ///     answered.unwrap(); // the peer may have left
+    ///     if prefix.starts_with(b"public.") {
+    ///         publisher.admit(token, &prefix);
+    ///     } else {
+    ///         // Fails only if the peer has already disconnected.
+    ///         publisher.refuse("not allowed").ok();
+    ///     }
     /// }
-    /// publisher.send("free.weather").await?;
-    /// assert_eq!(sub.recv().await?.first(), "free.weather");
+    /// publisher.send("public.weather").await?;
+    /// assert_eq!(sub.recv().await?.first(), "public.weather");
     /// # Ok::<(), weida_zmq::Error>(())
     /// # }).unwrap();
     /// ```
@@ -97,15 +104,15 @@ socket! {
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-    /// use weida_zmq::{Context, XPubSocket, XSubSocket};
+    /// use weida_zmq::{Context, PubSocket, XSubSocket};
     ///
     /// let context = Context::new();
-    /// let mut publisher = XPubSocket::new(&context)?;
+    /// let publisher = PubSocket::new(&context)?;
     /// publisher.bind("inproc://upstream")?;
     /// let sub = XSubSocket::new(&context)?;
     /// sub.connect("inproc://upstream")?;
     /// sub.subscribe("A").await?;
-    /// assert_eq!(publisher.recv_raw().await?.first(), &b"\x01A"[..]);
+    /// publisher.wait_for_subscribers(b"A", 1).await?;
     /// publisher.send("A1").await?;
     /// assert_eq!(sub.recv().await?.first(), "A1");
     /// # Ok::<(), weida_zmq::Error>(())
@@ -211,7 +218,7 @@ macro_rules! publishes {
             ///
             /// # Errors
             ///
-            /// [`Error::Terminated`].
+            /// [`Error::Refused`] and [`Error::Terminated`].
             ///
             /// # Cancel safety
             ///
@@ -252,10 +259,10 @@ pub enum XPubEvent {
         prefix: Bytes,
         /// Who.
         peer: Arc<PeerInfo>,
-        /// For `apply_event` and `refuse_event`.
+        /// For `admit`, `apply_event` and `refuse_event`.
         token: EventToken,
     },
-    /// A peer took a subscription back, or left.
+    /// A peer cancelled a subscription, disconnected, or was refused.
     Unsubscribe {
         /// This one.
         prefix: Bytes,
@@ -279,6 +286,43 @@ pub enum RefuseOutcome {
 }
 
 impl XPubSocket {
+    /// Creates a publisher that delivers nothing until the application admits the subscription.
+    ///
+    /// Every subscription of every peer raises [`XPubEvent::Subscribe`], even if the prefix repeats
+    /// or overlaps an admitted one. Answer it with [`admit`](Self::admit) or
+    /// [`refuse`](Self::refuse). An admission covers one prefix on one connection, and ends when the
+    /// peer unsubscribes or disconnects. Messages sent before the admission are not kept for the peer.
+    ///
+    /// A peer with more than `max_subscriptions` pending or admitted subscriptions is refused. The
+    /// socket stops reading from a peer that has `recv_hwm` unread events. If you set
+    /// `xpub_welcome_msg`, every peer receives it, admitted or not.
+    ///
+    /// # Errors
+    ///
+    /// As [`with_options`](Self::with_options). `invert_matching` is an [`Error::InvalidOption`],
+    /// because it delivers to peers that have not subscribed.
+    pub fn with_admission(context: &Context, mut options: SocketOptions) -> Result<Self, Error> {
+        if options.invert_matching {
+            return Err(Error::InvalidOption {
+                option: "invert_matching",
+                fact: "cannot be used with admission, because it delivers without a subscription",
+            });
+        }
+        options.xpub_manual = true;
+        let socket = Self::with_options(context, options)?;
+        lock(&socket.handle.shared.core).admission = true;
+        Ok(socket)
+    }
+
+    /// Admits the subscription of a [`XPubEvent::Subscribe`] event, given its token and prefix.
+    ///
+    /// Returns `false` and does nothing if no such request is open: the peer has unsubscribed,
+    /// disconnected or been refused, or never asked for this prefix. On a socket without
+    /// [admission](Self::with_admission) or `xpub_manual`, no request is ever open.
+    pub fn admit(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
+        lock(&self.handle.shared.core).admit(token.0, prefix.as_ref())
+    }
+
     /// A half that sends, for another task, and this socket, which goes on receiving and refusing. It closes when both
     /// are dropped.
     #[must_use]
@@ -290,7 +334,7 @@ impl XPubSocket {
     ///
     /// # Errors
     ///
-    /// [`Error::Again`] after `recv_timeout` and [`Error::Terminated`].
+    /// [`Error::Again`] after `recv_timeout`, [`Error::Refused`] and [`Error::Terminated`].
     ///
     /// # Cancel safety
     ///
@@ -383,19 +427,24 @@ impl XPubSocket {
         lock(&self.handle.shared.core).unapply(token.0, prefix.as_ref())
     }
 
-    /// Says no to the peer of the last Subscribe event.
+    /// Refuses the peer of the last [`XPubEvent::Subscribe`] event and closes its connection.
     ///
-    /// All its subscriptions end at once, what is queued for it is thrown away and counted, it is sent `ERROR` with the
-    /// reason (at most 255 printable ASCII octets, others become `?`), and its connection is closed. Other peers notice
-    /// nothing. The unit is the connection: one refused prefix costs the peer all of them.
+    /// **This is access control only on a socket from [`with_admission`](Self::with_admission).**
+    /// By default a subscription takes effect before you see its event, and a second subscriber to
+    /// the same prefix raises no event at all, so it receives everything.
     ///
-    /// libzmq and the `zeromq` crate come back by themselves; from the third refusal of one source within 10 s the
-    /// close is held back 1 s, 2 s, up to 30 s, and `refuse_hold_down` answers them in the handshake, which ends
-    /// libzmq's tries.
+    /// The peer is sent `ERROR` with the reason (at most 255 bytes; anything but printable ASCII
+    /// becomes `?`), and its queued messages are dropped. All of its subscriptions end and raise
+    /// [`XPubEvent::Unsubscribe`], as if it had disconnected. Other peers are not affected.
+    ///
+    /// libzmq and the `zeromq` crate reconnect automatically. From the third refusal of a peer within
+    /// 10 s, the close is delayed by 1 s, doubling up to 30 s. With `refuse_hold_down` the peer's next
+    /// handshake is rejected, after which libzmq stops reconnecting.
     ///
     /// # Errors
     ///
-    /// [`RefuseError::NoPeer`] when no subscription was received yet or its peer has gone; nobody else is touched.
+    /// [`RefuseError::NoPeer`] if there was no such event or its peer has disconnected. A peer can
+    /// disconnect at any time, so a server should ignore this error.
     pub fn refuse(&mut self, reason: &str) -> Result<RefuseOutcome, RefuseError> {
         let token = self.last()?;
         self.refuse_event(token, reason)

@@ -58,7 +58,8 @@ macro_rules! lock_step {
             ///
             /// # Errors
             ///
-            /// [`Error::State`] when it is not the turn of sending, [`Error::Again`] after `send_timeout`.
+            /// [`Error::State`] when it is not the turn of sending, [`Error::Again`] after `send_timeout`,
+            /// and [`Error::Refused`].
             ///
             /// # Cancel safety
             ///
@@ -81,7 +82,7 @@ macro_rules! lock_step {
             /// # Errors
             ///
             /// [`Error::State`] when it is not the turn of receiving, [`Error::Again`] after `recv_timeout`, and for REQ
-            /// [`Error::PeerLost`] with `req_fail_on_disconnect`.
+            /// [`Error::PeerLost`] with `req_fail_on_disconnect`. Also [`Error::Refused`].
             ///
             /// # Cancel safety
             ///

@@ -2,8 +2,9 @@
 
 use weida_bridge::{DropCause, Fabric, MemoryFabric, Outcome, Pattern, Reach, RouteId};
 use weida_zmq::bridge::config::SocketPattern;
+use weida_zmq::bridge::metrics::Ended;
 use weida_zmq::bridge::{FrameLayout, TopicEncoding};
-use weida_zmq::{Context, Message, PubSocket};
+use weida_zmq::{Context, Message, PubSocket, SocketOptions, XPubEvent, XPubSocket};
 
 use crate::world::{World, broker, eventually, ingress, listener, prefixes, soon};
 
@@ -180,4 +181,41 @@ async fn zmq_17_4_a_denied_topic_is_denied_in_every_layout() {
     assert_eq!(&soon(probe.next()).await.payload[..], b"open");
     assert_eq!(probe.seen(), 1);
     assert_eq!(world.stop().await.cut_connections, 0);
+}
+
+/// A refusal must not end the socket's task, because the gateway retries the endpoint later.
+#[tokio::test]
+async fn refused_subscriber_keeps_running_and_reconnects() {
+    let mut publisher =
+        XPubSocket::with_admission(&Context::new(), SocketOptions::default()).unwrap();
+    let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", FANNED);
+    let mut config = broker(SocketPattern::Sub, endpoint.as_str());
+    let route = ingress("in", Pattern::Publish, FrameLayout::TopicPayload);
+    config.ingress.push(route);
+    let world = World::start(config, &fabric).await;
+    soon(publisher.recv()).await.unwrap();
+    publisher.refuse("not allowed").unwrap();
+    eventually("the route is marked as broken", || {
+        matches!(fabric.reach_of("in"), Some(Reach::Broken(_)))
+    })
+    .await;
+    assert_eq!(world.metrics.ended(Ended::Declined).get(), 1);
+
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(31)).await;
+    tokio::time::resume();
+    loop {
+        if let XPubEvent::Subscribe { prefix, token, .. } = soon(publisher.recv()).await.unwrap() {
+            assert!(publisher.admit(token, prefix));
+            break;
+        }
+    }
+    publisher
+        .send(Message::multipart(["a", "1"]))
+        .await
+        .unwrap();
+    assert_eq!(soon(probe.next()).await.payload, "1");
+    world.stop().await;
 }

@@ -1,11 +1,11 @@
 //! PUB: a weida source to foreign subscribers, each judged and answered. [zmq 17.2 B2, 17.4]
 
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Pattern};
-use weida_zmq::bridge::config::SocketPattern;
+use weida_bridge::{BoxFuture, DropCause, MemoryFabric, Outcome, Pattern};
+use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
-use weida_zmq::bridge::{Config, FrameLayout};
-use weida_zmq::{Context, SubSocket};
+use weida_zmq::bridge::{Config, FrameLayout, Who};
+use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::Raw;
 use crate::world::{World, egress, envelope, eventually, listener, prefixes, soon};
@@ -235,4 +235,56 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
         }
     );
     assert_eq!(soon(quick.recv()).await.unwrap().frames(), ["t", "p"]);
+}
+
+#[tokio::test]
+async fn subscriber_without_a_grant_gets_nothing_on_a_prefix_that_another_holds() {
+    let fabric = MemoryFabric::new();
+    let source = fabric.add_egress("out", 16);
+    let mut config = publisher();
+    config.sockets[0].side = Side::Listener(Auth::Plain(std::sync::Arc::new(AnyLogin)));
+    config.grants[0].who = vec![Who::exactly("user:ann")];
+    let world = World::start(config, &fabric).await;
+    let subscriber = |user: &'static str| {
+        let mut options = SocketOptions::default();
+        options.security = Security::PlainClient {
+            user: user.into(),
+            password: b"password".to_vec().into(),
+        };
+        let sub = SubSocket::with_options(&Context::new(), options).unwrap();
+        sub.subscribe("eu.").unwrap();
+        sub.connect(&world.endpoint).unwrap();
+        sub
+    };
+    let ann = subscriber("ann");
+    eventually("applied", || world.metrics.subscriptions.get() == 1).await;
+    let eve = subscriber("eve");
+    let publish = async {
+        loop {
+            source
+                .push(envelope("out", "eu.de", b"1"))
+                .await
+                .unwrap()
+                .await;
+            ann.recv().await.unwrap();
+        }
+    };
+    let received = tokio::select! {
+        received = soon(eve.recv()) => received,
+        () = publish => unreachable!(),
+    };
+    assert!(
+        matches!(&received, Err(Error::Refused { reason, .. }) if reason == "not allowed"),
+        "{received:?}"
+    );
+    world.stop().await;
+}
+
+#[derive(Debug)]
+struct AnyLogin;
+
+impl Logins for AnyLogin {
+    fn verify<'a>(&'a self, _: &'a str, _: &'a [u8]) -> BoxFuture<'a, bool> {
+        Box::pin(async { true })
+    }
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
+mod admission;
 mod basics;
 mod complaints;
 #[cfg(feature = "draft")]
@@ -14,6 +15,7 @@ mod proxies;
 mod queues;
 mod raw;
 mod refuse;
+mod refused;
 mod requests;
 mod security;
 mod subscriptions;

@@ -52,10 +52,12 @@ async fn zmq_14_a_raw_subscriber_gets_exactly_error_and_the_end() {
         Err(RefuseError::NoPeer),
         "never falls through to another"
     );
+    let event = xpub.try_recv().unwrap();
+    assert!(matches!(event, XPubEvent::Unsubscribe { prefix, .. } if prefix == "B"));
     assert_eq!(
         xpub.try_recv().unwrap_err(),
         Error::Again,
-        "no event for what it had"
+        "the neighbour still holds A"
     );
     assert_eq!(xpub.peers().len(), 1);
 }
@@ -85,6 +87,7 @@ async fn zmq_14_our_own_subscriber_stops_and_shows_the_reason() {
         })
         .await;
         eventually(|| xpub.peers().is_empty()).await;
+        assert!(matches!(xpub.try_recv(), Ok(XPubEvent::Unsubscribe { .. })));
         assert_eq!(
             xpub.try_recv().unwrap_err(),
             Error::Again,
