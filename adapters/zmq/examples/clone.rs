@@ -1,10 +1,11 @@
-//! Clone: a table that many hold, and that late comers get whole.
+//! Clone: replicate a key-value table to clients that can join at any time.
 //!
-//! Changes go to the server (PUSH to PULL), which numbers and publishes them (PUB). Who comes late subscribes first, then
-//! asks for a snapshot (DEALER to ROUTER), and applies only changes with higher numbers than the snapshot has.
+//! Clients push updates to the server (PUSH to PULL), which numbers and publishes them (PUB). A new
+//! replica subscribes first, then requests a snapshot (DEALER to ROUTER), and applies only the updates
+//! that are newer than the snapshot.
 //!
-//! Claims: a clone that starts in the middle of a stream of changes ends with exactly the server's table, and no change is
-//! applied twice or in another order.
+//! The example checks that a replica that joins mid-stream ends up with the server's table, and applies
+//! each update once and in order.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -72,7 +73,7 @@ impl Server {
                 }
                 asked = self.snapshots.recv() => {
                     let asked = asked?;
-                    // One message is the whole table: it is never half there.
+                    // The snapshot is a single message, so it arrives whole or not at all.
                     let mut frames = vec![asked.first().to_vec(), self.last.to_be_bytes().to_vec()];
                     for (key, value) in &self.table {
                         frames.extend([key.clone().into_bytes(), value.clone().into_bytes()]);
@@ -84,13 +85,13 @@ impl Server {
     }
 }
 
-/// Holds the table from some moment on; says where it began.
+/// Replicates the table. Returns it with the snapshot's sequence number.
 async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
     let updates = SubSocket::new(&context)?;
     updates.subscribe(TOPIC)?;
     updates.connect(UPDATES)?;
     updates.wait_for_peers(1).await?;
-    // Something has to come through the subscription before the snapshot is asked for: then no change falls between.
+    // Wait for an update before requesting the snapshot, so that no update falls between the two.
     let first = updates.recv().await?;
     let snapshots = DealerSocket::new(&context)?;
     snapshots.connect(SNAPSHOTS)?;
@@ -110,7 +111,7 @@ async fn clone(context: Context) -> Result<(Table, u64), ZmqError> {
         };
         let count = number(count);
         if count > last {
-            assert_eq!(count, last + 1, "nothing is missing");
+            assert_eq!(count, last + 1, "an update is missing");
             last = count;
             table.insert(text(&topic[TOPIC.len()..]), text(value));
         }
@@ -153,7 +154,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     assert!(begins.len() == 4 && begins[3] > CHANGES / 2, "{begins:?}");
     writeln!(
         std::io::stdout(),
-        "equal tables; the clones began at changes {begins:?}"
+        "all replicas match the server; they joined at updates {begins:?}"
     )?;
     Ok(())
 }

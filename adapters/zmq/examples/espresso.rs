@@ -1,9 +1,10 @@
-//! Espresso: what passes a forwarder, heard at its tap.
+//! Espresso: monitor the traffic of a pub-sub proxy with a capture socket.
 //!
-//! A publisher, a subscriber that leaves after a few messages, and between them XSUB and XPUB with a capture socket.
+//! A publisher and a subscriber are connected through an XSUB/XPUB proxy. The subscriber leaves after
+//! a few messages.
 //!
-//! Claims: the subscriber gets its topics only; the tap sees every message that passed, and the subscriptions that made it
-//! pass; and once nobody is subscribed, nothing passes any more.
+//! The example checks that the subscriber receives only its topics, and that the capture socket sees
+//! the forwarded messages, the subscriptions and their cancellations.
 
 use std::error::Error;
 use std::io::Write;
@@ -16,33 +17,33 @@ use weida_zmq::{
 
 const TOPICS: [char; 3] = ['A', 'B', 'C'];
 
-/// Drinks five messages and leaves.
-async fn drink(context: &Context) -> Result<Vec<String>, ZmqError> {
+/// Receives five messages and disconnects.
+async fn receive(context: &Context) -> Result<Vec<String>, ZmqError> {
     let sub = SubSocket::new(context)?;
     sub.subscribe("A")?;
     sub.subscribe("B")?;
     sub.connect("inproc://back")?;
-    let mut drunk = Vec::new();
-    while drunk.len() < 5 {
-        drunk.push(String::from_utf8_lossy(sub.recv().await?.first()).into_owned());
+    let mut received = Vec::new();
+    while received.len() < 5 {
+        received.push(String::from_utf8_lossy(sub.recv().await?.first()).into_owned());
     }
     sub.close(Some(Duration::from_secs(1))).await;
-    Ok(drunk)
+    Ok(received)
 }
 
-/// Publishes on every topic while somebody wants anything; says how much.
-async fn brew(publisher: &PubSocket) -> Result<usize, ZmqError> {
+/// Publishes on every topic until no subscriber is left. Returns the number of rounds.
+async fn publish(publisher: &PubSocket) -> Result<usize, ZmqError> {
     publisher.wait_for_subscribers(b"A", 1).await?;
     publisher.wait_for_subscribers(b"B", 1).await?;
-    let mut cups = 0;
+    let mut rounds = 0;
     while publisher.topics_count() > 0 {
         for topic in TOPICS {
-            publisher.send(format!("{topic}{cups}")).await?;
+            publisher.send(format!("{topic}{rounds}")).await?;
         }
-        cups += 1;
+        rounds += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    Ok(cups)
+    Ok(rounds)
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -50,6 +51,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let front = XSubSocket::new(&context)?;
     front.bind("inproc://front")?;
+    // A proxy forwards every subscription upstream, so this XPUB has no access control.
     let back = XPubSocket::new(&context)?;
     back.bind("inproc://back")?;
     let capture = PairSocket::new(&context)?;
@@ -60,15 +62,19 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let publisher = PubSocket::new(&context)?;
     publisher.connect("inproc://front")?;
 
-    let scene = async { tokio::try_join!(drink(&context), brew(&publisher)) };
-    let (drunk, cups) = tokio::select! {
+    let scene = async { tokio::try_join!(receive(&context), publish(&publisher)) };
+    let (received, rounds) = tokio::select! {
         scene = scene => scene?,
         ended = proxy(&front, &back, Some(&capture)) => return Err(format!("proxy: {ended:?}").into()),
     };
-    assert!(drunk.iter().all(|message| message.starts_with(['A', 'B'])));
+    assert!(
+        received
+            .iter()
+            .all(|message| message.starts_with(['A', 'B']))
+    );
 
     let (mut passed, mut subscriptions) = (Vec::new(), Vec::new());
-    // The ends of the two subscriptions are the last thing that passes.
+    // The two cancellations are the last messages through the proxy.
     while subscriptions.len() < 4 {
         let message = timeout(Duration::from_secs(5), tap.recv()).await??;
         match message.first().split_first() {
@@ -81,15 +87,15 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     subscriptions.sort_unstable();
     let both = |on| ["A", "B"].map(|topic| (on, topic.to_owned()));
     assert_eq!(subscriptions, [both(false), both(true)].concat());
-    assert!(drunk.iter().all(|message| passed.contains(message)));
+    assert!(received.iter().all(|message| passed.contains(message)));
     assert!(
         !passed.iter().any(|message| message.starts_with('C')),
-        "nobody wanted C"
+        "C was forwarded without a subscription"
     );
     let passed = passed.len();
     let line = format!(
-        "{cups} rounds brewed, {passed} messages passed, {} drunk",
-        drunk.len()
+        "{rounds} rounds published, {passed} messages forwarded, {} received",
+        received.len()
     );
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())

@@ -1,9 +1,9 @@
-//! Freelance: several servers, no broker, and a client that asks them all at once.
+//! Freelance: a client sends each request to several servers at once, without a broker.
 //!
-//! A DEALER sends in turn, so as many copies as there are servers reach each of them once. Requests are numbered: the first
-//! answer counts, and answers to older requests are thrown away.
+//! A DEALER sends round-robin, so sending one copy per server reaches each server once. Requests are
+//! numbered. The client uses the first reply and discards replies to older requests.
 //!
-//! Claims: every request is answered while one server of three lives, and never with an answer to another request.
+//! The example checks that every request gets the right reply while one of three servers is running.
 
 use std::error::Error;
 use std::io::Write;
@@ -24,7 +24,7 @@ struct Client {
 impl Client {
     fn new(context: &Context, endpoints: &[String]) -> Result<Self, ZmqError> {
         let mut options = SocketOptions::default();
-        // What waits for a dead server is bounded; then its copies go to the others.
+        // When a stopped server's queue is full, its copies go to the other servers.
         options.send_hwm = 100;
         options.recv_timeout = Some(Duration::from_secs(5));
         let dealer = DealerSocket::with_options(context, options)?;
@@ -57,7 +57,7 @@ impl Client {
     }
 }
 
-/// Echoes until its life is over.
+/// Echoes `life` requests, then stops.
 async fn serve(context: Context, endpoint: String, life: usize) -> Result<(), ZmqError> {
     let mut rep = RepSocket::new(&context)?;
     rep.bind(&endpoint)?;
@@ -76,7 +76,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         .map(|server| format!("inproc://freelance{server}"))
         .collect();
     let mut servers = JoinSet::new();
-    // Two of them die on the way.
+    // Two servers stop during the run.
     for (endpoint, life) in endpoints.iter().zip([10, 25, usize::MAX]) {
         servers.spawn(serve(context.clone(), endpoint.clone(), life));
     }
@@ -88,12 +88,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     for _ in 0..2 {
         servers.join_next().await.ok_or("a server is missing")???;
     }
-    assert_eq!(servers.len(), 1, "one is left");
-    assert!(client.late > 0, "the others had answered too");
+    assert_eq!(servers.len(), 1, "one server should still be running");
+    assert!(client.late > 0, "expected duplicate replies");
     let late = client.late;
     writeln!(
         std::io::stdout(),
-        "{REQUESTS} answers, and {late} that came late, from 3 servers of which 2 died"
+        "{REQUESTS} replies used, {late} late replies discarded, 2 of 3 servers stopped"
     )?;
     Ok(())
 }

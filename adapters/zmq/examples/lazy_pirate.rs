@@ -1,10 +1,10 @@
-//! Lazy pirate: a client that asks again instead of waiting for ever.
+//! Lazy pirate: a client that retries a request when the reply times out.
 //!
-//! A REQ whose reply was lost is stuck in libzmq, and has to be thrown away. With `req_relaxed` the next `send` gives the old
-//! request up, and with `req_correlate` a late reply to it is never taken for the new one.
+//! By default a REQ socket cannot send again until it has received a reply. With `req_relaxed` the
+//! next `send` abandons the pending request, and with `req_correlate` a late reply to it is ignored.
 //!
-//! Claims: every request is answered although the server loses every third one and is away for a while; without a server the
-//! client gives up after its tries.
+//! The example checks that every request is answered although the server drops every third one and
+//! restarts once, and that the client gives up when there is no server.
 
 use std::error::Error;
 use std::io::Write;
@@ -14,7 +14,7 @@ use weida_zmq::{Context, Error as ZmqError, Message, ReqSocket, RouterSocket, So
 
 const ENDPOINT: &str = "inproc://pirate";
 const TRIES: usize = 10;
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 const REQUESTS: usize = 9;
 
 struct Client(ReqSocket);
@@ -24,13 +24,13 @@ impl Client {
         let mut options = SocketOptions::default();
         options.req_relaxed = true;
         options.req_correlate = true;
-        options.recv_timeout = Some(PATIENCE);
+        options.recv_timeout = Some(TIMEOUT);
         let req = ReqSocket::with_options(context, options)?;
         req.connect(ENDPOINT)?;
         Ok(Self(req))
     }
 
-    /// The reply and how often it was asked for; `None` when nobody answered in time.
+    /// Returns the reply and the number of attempts, or `None` if every attempt timed out.
     async fn ask(&mut self, request: &str) -> Result<Option<(String, usize)>, ZmqError> {
         for tries in 1..=TRIES {
             self.0.send(request.to_owned()).await?;
@@ -47,7 +47,7 @@ impl Client {
     }
 }
 
-/// Answers in capitals, forgets every third request, and is away for two patiences at the fifth.
+/// Replies in upper case, drops every third request, and restarts at the fifth.
 async fn serve(context: &Context) -> Result<(), ZmqError> {
     let mut router = RouterSocket::new(context)?;
     router.bind(ENDPOINT)?;
@@ -55,7 +55,7 @@ async fn serve(context: &Context) -> Result<(), ZmqError> {
         let mut frames = router.recv().await?.into_frames();
         if count == 5 {
             router.close(Some(Duration::ZERO)).await;
-            tokio::time::sleep(PATIENCE * 2).await;
+            tokio::time::sleep(TIMEOUT * 2).await;
             router = RouterSocket::new(context)?;
             router.bind(ENDPOINT)?;
         } else if count % 3 != 0 {
@@ -86,10 +86,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         asked = asking => asked?,
         ended = serve(&context) => return Err(format!("server: {ended:?}").into()),
     };
-    assert!(asked > REQUESTS, "some had to be asked for again");
-    // The server went with the branch of `select!` that lost.
+    assert!(asked > REQUESTS, "expected some retries");
+    // `select!` has dropped the server.
     assert_eq!(client.ask("anybody?").await?, None);
-    let line = format!("{REQUESTS} answers to {asked} requests; then the client gave up");
+    let line =
+        format!("{REQUESTS} replies after {asked} attempts; gave up once the server stopped");
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())
 }

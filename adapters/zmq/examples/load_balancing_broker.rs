@@ -1,9 +1,9 @@
-//! Load-balancing broker: work goes to the worker that has been idle for longest.
+//! Load-balancing broker: each request goes to the worker that has been idle the longest.
 //!
-//! A plain queue (`proxy` between ROUTER and DEALER) deals requests out in turn, also to a worker that is still busy. Here
-//! workers ask for work: a ROUTER on both sides, and a list of those that are idle.
+//! A `proxy` between ROUTER and DEALER distributes requests round-robin, even to busy workers. This
+//! broker has a ROUTER on both sides and keeps a queue of workers that have reported as ready.
 //!
-//! Claims: every client gets the answer to its own question, no worker ever has two jobs, and slow workers get fewer.
+//! The example checks that each client gets its own replies and that the slow worker gets fewer jobs.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -20,12 +20,12 @@ const READY: &str = "ready";
 const FRONT: &str = "inproc://clients";
 const BACK: &str = "inproc://workers";
 
-/// Frames to a worker: its id, an empty one, the client's id, an empty one, the question. Back the same way.
+/// Messages to and from a worker have the frames `[worker ID, "", client ID, "", body]`.
 async fn broker(front: RouterSocket, back: RouterSocket) -> Result<(), ZmqError> {
     let mut idle: VecDeque<Bytes> = VecDeque::new();
     loop {
         tokio::select! {
-            // While nobody is idle, questions stay with the clients.
+            // Requests stay queued until a worker is idle.
             question = front.recv(), if !idle.is_empty() => {
                 let Some(worker) = idle.pop_front() else { continue };
                 let mut frames = vec![worker, Bytes::new()];
@@ -49,9 +49,9 @@ async fn work(context: Context, pause: Duration) -> Result<usize, ZmqError> {
     worker.connect(BACK)?;
     worker.send(READY).await?;
     let mut done = 0;
-    // REQ: there is no second job before the answer to the first.
+    // A REQ socket cannot receive a second job before it has answered the first.
     while let Ok(job) = worker.recv().await {
-        tokio::time::sleep(pause).await; // the work
+        tokio::time::sleep(pause).await; // simulates the work
         let mut answer = job.into_frames();
         if let Some(question) = answer.last_mut() {
             *question = question.to_ascii_uppercase().into();
@@ -112,7 +112,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         done.iter().map(|(_, count)| count).sum::<usize>(),
         CLIENTS * QUESTIONS
     );
-    assert!(done[0].1 > done[1].1, "the fast one did more: {done:?}");
-    writeln!(std::io::stdout(), "work done by pause: {done:?}")?;
+    assert!(
+        done[0].1 > done[1].1,
+        "the fast worker should do more: {done:?}"
+    );
+    writeln!(
+        std::io::stdout(),
+        "jobs per worker, as (time per job, count): {done:?}"
+    )?;
     Ok(())
 }

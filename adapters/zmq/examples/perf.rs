@@ -1,10 +1,10 @@
-//! Throughput and latency in the four usual roles, to be crossed with programs of other libraries.
+//! Measures throughput and latency. Run one role here and its counterpart with any ZeroMQ library.
 //!
 //! ```text
 //! perf pull ENDPOINT SIZE COUNT      binds, receives, prints messages per second
 //! perf push ENDPOINT SIZE COUNT      connects, sends
 //! perf rep ENDPOINT SIZE COUNT       binds, echoes
-//! perf req ENDPOINT SIZE COUNT       connects, asks, prints the median and 99th percentile of a round trip
+//! perf req ENDPOINT SIZE COUNT       connects, sends requests, prints p50 and p99 round-trip time
 //! ```
 
 use std::io::Write;
@@ -41,7 +41,7 @@ pub(crate) async fn play(arguments: &[String]) -> Result<(), Box<dyn std::error:
                 pull.recv().await?;
             }
             let seconds = start.elapsed().as_secs_f64();
-            #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+            #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
             let rate = (count - 1) as f64 / seconds;
             writeln!(
                 std::io::stdout(),
