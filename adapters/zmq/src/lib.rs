@@ -1,7 +1,7 @@
-//! ZeroMQ in Rust: ZMTP 3.1 on tokio, no C.
+//! Async ZeroMQ in pure Rust: an implementation of ZMTP 3.1 on tokio that interoperates with libzmq.
 //!
-//! A [`Context`] groups sockets; each socket type of ZeroMQ is a Rust type, and what a type cannot do it has no method
-//! for. [`XPubSocket::refuse`] lets a publisher say no to a subscriber, which libzmq cannot.
+//! Create a [`Context`], then create sockets in it. Each ZeroMQ socket type is a Rust type that has
+//! only the methods valid for it.
 //!
 //! ```
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -21,8 +21,16 @@
 //! # }).unwrap();
 //! ```
 //!
-//! The floors, lowest first: [`zmtp`] turns octets into values without sockets, clocks or tasks; the core holds the rules
-//! of one socket and never waits; the engine owns the system's sockets and the tasks.
+//! - [`SocketOptions`] sets high-water marks, timeouts, heartbeats and [`Security`].
+//! - [`XPubSocket::with_admission`] creates a publisher that admits or refuses each subscription.
+//! - [`proxy()`] forwards messages between two sockets.
+//! - [`zmtp`] is the wire protocol on its own, without I/O.
+//!
+//! # Features
+//!
+//! - `draft`: the CLIENT, SERVER, RADIO, DISH, SCATTER, GATHER, PEER and CHANNEL socket types.
+//! - `libsodium`: use libsodium for CURVE. Building it needs `make` and a C compiler.
+//! - `bridge`: the ZeroMQ adapter of the weida gateway.
 
 #[cfg(feature = "bridge")]
 pub mod bridge;
@@ -67,12 +75,12 @@ pub use socket::{
 pub use zap::{ZAP_ENDPOINT, ZapFuture, ZapHandler, ZapReply, ZapRequest};
 pub use zmtp::curve::{CurveKey, CurveSecret};
 
-/// The program of the readme runs.
+/// Runs the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// A new CURVE key pair: secret and public half.
+/// Generates a CURVE key pair and returns the secret key and the public key.
 #[must_use]
 pub fn curve_keypair() -> (CurveSecret, CurveKey) {
     let secret = CurveSecret::from_bytes(rand::random());

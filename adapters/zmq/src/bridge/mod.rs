@@ -1,9 +1,9 @@
-//! Between the peers of ZeroMQ sockets and weida: the adapter that a gateway runs. [zmq 17]
+//! The gateway's ZeroMQ adapter, which connects ZeroMQ sockets to routes.
 //!
-//! The library outside of this module knows nothing of weida; this module needs the feature `bridge`. It sees weida only as a
-//! [`weida_bridge::Fabric`].
+//! Describe the sockets and routes in a [`Config`], then run a [`ZmqAdapter`]. The adapter reaches the
+//! rest of the gateway only through [`weida_bridge::Fabric`], and reports its state in [`metrics`].
 //!
-//! | Socket here | Foreign peers | weida | File |
+//! | Socket | ZeroMQ peers | weida pattern | Source file |
 //! | --- | --- | --- | --- |
 //! | SUB, XSUB | PUB, XPUB | `publish` | `subscriber` |
 //! | PUB, XPUB | SUB, XSUB | `subscribe` | `publisher`, `demand` |
@@ -11,15 +11,6 @@
 //! | PUSH | PULL | `pull` | `pusher` |
 //! | ROUTER, REP | REQ, DEALER | `request` | `requests` |
 //! | DEALER, REQ | REP, ROUTER | `reply` | `workers` |
-//!
-//! | Question | Where |
-//! | --- | --- |
-//! | What is it told, and what does it refuse? | [`config`] |
-//! | Who may do what? | `grants`, `door` |
-//! | How is a message spelled on the other side? | `names`, `frames` |
-//! | Messages into routes, messages out of them | `intake`, `sink` |
-//! | Who is connected, and how is the other side? | `station`, `claim` |
-//! | What does it say about itself? | [`metrics`] |
 
 mod adapter;
 mod claim;
