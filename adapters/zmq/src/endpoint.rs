@@ -54,21 +54,25 @@ impl Endpoint {
             endpoint: text.to_owned(),
             fact,
         };
-        let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid("no scheme"))?;
+        let (scheme, rest) = text
+            .split_once("://")
+            .ok_or_else(|| invalid("must start with tcp://, ipc:// or inproc://"))?;
         match scheme {
             "tcp" => parse_tcp(rest, role).map(Self::Tcp).map_err(invalid),
             "ipc" => match rest {
-                "" => Err(invalid("no path")),
+                "" => Err(invalid("missing path")),
                 "*" if role == Role::Bind => Ok(Self::Ipc(IpcAddress::Unique)),
-                "*" => Err(invalid("a wildcard cannot be connected")),
-                _ if rest.len() > MAX_IPC_PATH_BYTES => Err(invalid("path above 107 octets")),
+                "*" => Err(invalid("cannot connect to a wildcard")),
+                _ if rest.len() > MAX_IPC_PATH_BYTES => {
+                    Err(invalid("path is longer than 107 bytes"))
+                }
                 _ => Ok(Self::Ipc(match rest.strip_prefix('@') {
                     Some(name) => IpcAddress::Abstract(name.to_owned()),
                     None => IpcAddress::Path(PathBuf::from(rest)),
                 })),
             },
             "inproc" if rest.is_empty() || rest.len() > 256 => {
-                Err(invalid("name must have 1 to 256 octets"))
+                Err(invalid("name must be 1 to 256 bytes long"))
             }
             "inproc" => Ok(Self::Inproc(rest.to_owned())),
             _ => Err(Error::ProtocolNotSupported {
@@ -80,17 +84,19 @@ impl Endpoint {
 
 fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
     let (source, target) = match rest.split_once(';') {
-        Some(_) if role == Role::Bind => return Err("a source address cannot be bound"),
+        Some(_) if role == Role::Bind => return Err("a source address is only valid for connect"),
         Some((source, target)) => (Some(parse_source(source)?), target),
         None => (None, rest),
     };
-    let (host, port) = target.rsplit_once(':').ok_or("no port")?;
+    let (host, port) = target.rsplit_once(':').ok_or("missing port")?;
     let port = match port {
         "*" if role == Role::Bind => 0,
-        _ => port.parse::<u16>().map_err(|_| "port is no number")?,
+        _ => port
+            .parse::<u16>()
+            .map_err(|_| "port must be a number up to 65535")?,
     };
     if port == 0 && role == Role::Connect {
-        return Err("port 0 cannot be connected");
+        return Err("cannot connect to port 0");
     }
     let host = match host
         .strip_prefix('[')
@@ -99,11 +105,11 @@ fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
         Some(inner) => {
             inner
                 .parse::<Ipv6Addr>()
-                .map_err(|_| "no IPv6 address in the brackets")?;
+                .map_err(|_| "invalid IPv6 address in brackets")?;
             Some(inner.to_owned())
         }
         None if host == "*" && role == Role::Bind => None,
-        None if host.is_empty() => return Err("no host"),
+        None if host.is_empty() => return Err("missing host"),
         None if host.contains(':') => return Err("an IPv6 address needs brackets"),
         None => Some(host.to_owned()),
     };
@@ -112,13 +118,13 @@ fn parse_tcp(rest: &str, role: Role) -> Result<TcpEndpoint, &'static str> {
             .as_deref()
             .is_some_and(|host| host.parse::<IpAddr>().is_err() && !is_interface(host))
     {
-        return Err("bind takes a numeric address, an interface or *");
+        return Err("bind needs an IP address, an interface name or *");
     }
     Ok(TcpEndpoint { source, host, port })
 }
 
 fn parse_source(source: &str) -> Result<SocketAddr, &'static str> {
-    let wrong = "source is no address";
+    let wrong = "source is not an IP address";
     if let Ok(address) = source.parse::<SocketAddr>() {
         return Ok(address);
     }

@@ -7,16 +7,16 @@ use crate::message::Message;
 #[non_exhaustive]
 pub enum Error {
     /// Would have to wait, or the timeout has passed (`EAGAIN`).
-    #[error("would have to wait")]
+    #[error("operation would block or timed out")]
     Again,
     /// Not now: send and receive alternate on this type (`EFSM`).
-    #[error("operation does not fit the state of the socket")]
+    #[error("operation is out of order: REQ and REP sockets must alternate send and receive")]
     State,
     /// No peer with this routing id (`EHOSTUNREACH`).
     #[error("no peer with this routing id")]
     HostUnreachable,
     /// The peer that was asked went away before it replied.
-    #[error("the asked peer is gone")]
+    #[error("peer disconnected before it replied")]
     PeerLost,
     /// A peer refused this socket, and no other peer is connected or can still connect.
     ///
@@ -53,7 +53,7 @@ pub enum Error {
         scheme: String,
     },
     /// The endpoint does not parse (`EINVAL`).
-    #[error("endpoint {endpoint:?}: {fact}")]
+    #[error("invalid endpoint {endpoint:?}: {fact}")]
     InvalidEndpoint {
         /// The endpoint asked for.
         endpoint: String,
@@ -61,7 +61,7 @@ pub enum Error {
         fact: &'static str,
     },
     /// This socket is not bound or connected there (`ENOENT`).
-    #[error("no such endpoint: {endpoint}")]
+    #[error("socket is not bound or connected to {endpoint}")]
     NoSuchEndpoint {
         /// The endpoint asked for.
         endpoint: String,
@@ -75,13 +75,13 @@ pub enum Error {
         fact: &'static str,
     },
     /// No option of this name (`EINVAL`).
-    #[error("no such option: {option}")]
+    #[error("unknown option: {option}")]
     UnknownOption {
         /// The name asked for.
         option: String,
     },
     /// The message is above what its peer takes, which is known within a process (`EMSGSIZE`). Elsewhere the peer closes.
-    #[error("message too large: {got_bytes} bytes, at most {max_bytes}")]
+    #[error("message too large: {got_bytes} bytes, the limit is {max_bytes}")]
     MessageTooLarge {
         /// Its size.
         got_bytes: u64,
@@ -89,7 +89,7 @@ pub enum Error {
         max_bytes: u64,
     },
     /// The context has as many sockets as it may have (`EMFILE`).
-    #[error("too many sockets, at most {max}")]
+    #[error("too many sockets: the limit is {max}; raise `ContextOptions::max_sockets`")]
     TooManySockets {
         /// The limit.
         max: usize,
@@ -109,10 +109,10 @@ pub enum Error {
         kind: std::io::ErrorKind,
     },
     /// A group of RADIO and DISH has at most 255 octets, none of them 0 (`EINVAL`).
-    #[error("no name of a group")]
+    #[error("invalid group name: must be at most 255 bytes and contain no NUL byte")]
     InvalidGroup,
     /// No tokio runtime runs here.
-    #[error("no tokio runtime")]
+    #[error("no tokio runtime: call this from within a runtime")]
     NoRuntime,
 }
 
@@ -160,6 +160,6 @@ pub struct TrySendError {
 #[non_exhaustive]
 pub enum RefuseError {
     /// No subscription was received yet, or the peer it came from has gone. Nobody else is touched.
-    #[error("the peer of that subscription is not connected")]
+    #[error("the subscriber is not connected")]
     NoPeer,
 }

@@ -190,7 +190,7 @@ pub(crate) fn serve(handle: &Handle, endpoint: &str, mask: u16) -> Result<(), Er
     if !endpoint.starts_with("inproc://") {
         return Err(Error::InvalidEndpoint {
             endpoint: endpoint.to_owned(),
-            fact: "a monitor is inproc",
+            fact: "a monitor endpoint must use inproc://",
         });
     }
     let context = Context {

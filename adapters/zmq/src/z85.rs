@@ -8,7 +8,7 @@ const ALPHABET: &[u8; 85] =
 #[non_exhaustive]
 pub enum Z85Error {
     /// The number of octets is no multiple of 4, or that of characters no multiple of 5.
-    #[error("length {length} is no multiple of {of}")]
+    #[error("length {length} is not a multiple of {of}")]
     Length {
         /// The length.
         length: usize,
@@ -16,13 +16,13 @@ pub enum Z85Error {
         of: usize,
     },
     /// A character outside the alphabet.
-    #[error("character at {at} is not of the alphabet")]
+    #[error("invalid Z85 character at position {at}")]
     Character {
         /// Index from 0.
         at: usize,
     },
     /// Five characters that stand for more than 32 bits.
-    #[error("group at {at} is above 32 bits")]
+    #[error("Z85 group at position {at} exceeds 32 bits")]
     Overflow {
         /// Index of its first character.
         at: usize,

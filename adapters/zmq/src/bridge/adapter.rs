@@ -270,7 +270,7 @@ impl Bound {
             };
             // A route that nobody serves any more would look idle for ever.
             let panicked = ended.as_ref().err().map(tracing::field::display);
-            error!(panicked, "the task of a socket ended by itself");
+            error!(panicked, "socket task exited unexpectedly");
             verdict = Err(RunError::Ended);
             stop.cancel();
         }

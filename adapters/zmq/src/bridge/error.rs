@@ -11,13 +11,13 @@ use crate::error::Error;
 #[non_exhaustive]
 pub enum ConfigError {
     /// Two sockets of one name.
-    #[error("socket {socket:?} is there twice")]
+    #[error("socket {socket:?} is defined twice")]
     Twice {
         /// The name.
         socket: Arc<str>,
     },
     /// A route names a socket that is not there.
-    #[error("route {route}: there is no socket {socket:?}")]
+    #[error("route {route}: socket {socket:?} is not defined")]
     NoSocket {
         /// The route.
         route: RouteId,
@@ -25,7 +25,7 @@ pub enum ConfigError {
         socket: Arc<str>,
     },
     /// A side that drops with one that waits, or a promise that is not there. [zmq 17.2]
-    #[error("route {route}: a {socket} socket cannot be joined with weida {weida:?}")]
+    #[error("route {route}: a {socket} socket cannot be paired with the weida pattern {weida:?}")]
     Pair {
         /// The route.
         route: RouteId,
@@ -35,13 +35,15 @@ pub enum ConfigError {
         weida: Pattern,
     },
     /// ZeroMQ acknowledges nothing.
-    #[error("route {route}: ZeroMQ acknowledges nothing, so the route is at-most-once")]
+    #[error("route {route}: ZeroMQ has no acknowledgements, so delivery must be at-most-once")]
     Promise {
         /// The route.
         route: RouteId,
     },
     /// A message of this socket goes to one route only.
-    #[error("route {route}: the messages of socket {socket:?} are taken by another route")]
+    #[error(
+        "route {route}: socket {socket:?} is already used by another route and cannot be shared"
+    )]
     Taken {
         /// The route.
         route: RouteId,
@@ -49,7 +51,7 @@ pub enum ConfigError {
         socket: Arc<str>,
     },
     /// Options that the socket does not take.
-    #[error("socket {socket:?}")]
+    #[error("failed to create socket {socket:?}")]
     Socket {
         /// The socket.
         socket: Arc<str>,
@@ -58,7 +60,7 @@ pub enum ConfigError {
         source: Error,
     },
     /// The fabric has no such route.
-    #[error("route {route}")]
+    #[error("failed to attach route {route}")]
     Fabric {
         /// The route.
         route: RouteId,
@@ -70,7 +72,7 @@ pub enum ConfigError {
 
 /// An endpoint that could not be bound or connected.
 #[derive(Debug, thiserror::Error)]
-#[error("socket {socket:?} cannot use {endpoint}")]
+#[error("socket {socket:?} failed to bind or connect to {endpoint}")]
 pub struct BindError {
     /// Which socket.
     pub socket: Arc<str>,
@@ -89,6 +91,6 @@ pub enum RunError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The task of a socket panicked, or ended without being told to.
-    #[error("the task of a socket ended by itself")]
+    #[error("socket task exited unexpectedly")]
     Ended,
 }

@@ -45,11 +45,11 @@ pub enum FramePart {
 #[non_exhaustive]
 pub enum LayoutError {
     /// The message itself has to be in it, once.
-    #[error("exactly one frame is `{{payload}}`")]
+    #[error("exactly one frame must be `{{payload}}`")]
     Payload,
     /// Something in braces that is not known, or among other text.
     #[error(
-        "`{frame}` is no frame: `{{payload}}`, `{{topic}}`, `{{content_type}}`, `{{peer}}`, `{{meta.NAME}}`, or text without braces"
+        "invalid frame `{frame}`: use `{{payload}}`, `{{topic}}`, `{{content_type}}`, `{{peer}}`, `{{meta.NAME}}`, or text without braces"
     )]
     Unknown {
         /// The frame as written.
@@ -109,10 +109,10 @@ impl FrameLayout {
     /// What a message has to be made of, for people.
     pub(super) const fn expected(&self) -> &'static str {
         match self {
-            Self::Single => "the payload alone",
+            Self::Single => "only a payload",
             Self::TopicPayload => "a topic and a payload",
-            Self::Cbor => "anything",
-            Self::Parts(_) => "nothing: a list of frames is only written",
+            Self::Cbor => "any frames",
+            Self::Parts(_) => "nothing: a frame list can only be used for sending",
         }
     }
 

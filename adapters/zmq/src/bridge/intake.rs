@@ -149,7 +149,7 @@ impl Intake {
             route = %self.config.route.id,
             frames,
             expected = self.config.frames.expected(),
-            "messages are dropped: they have other frames than `frames` of the route says; \
+            "dropping messages whose frame count does not match the route's `frames` setting; \
              \"single\" reads one frame, \"topic-payload\" two, \"cbor\" any number"
         );
     }

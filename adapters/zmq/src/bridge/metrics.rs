@@ -137,7 +137,7 @@ impl SocketMetrics {
             is_listener,
             status: Mutex::new(Status {
                 state: "connecting",
-                reason: Some("the other side was not reached yet"),
+                reason: Some("not connected yet"),
                 since: now,
             }),
             peers: Counter::default(),

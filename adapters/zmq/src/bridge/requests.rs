@@ -78,7 +78,7 @@ impl Requests {
         if timeout_at(until(), answered).await.is_err() {
             info!(
                 socket = &*station.config.name,
-                "requests were not answered in time"
+                "shutdown timed out with requests still pending"
             );
         }
     }
@@ -171,10 +171,7 @@ impl Requests {
     fn fail(&self, back: &WayBack, result: &Result<Outcome, FabricError>) {
         let why = NoAnswer::of(result);
         let (code, text) = (why.as_str(), sentence(why));
-        debug!(
-            socket = &*self.station.config.name,
-            code, "a request got no answer"
-        );
+        debug!(socket = &*self.station.config.name, code, "request failed");
         match self.intake.config.on_error {
             OnError::Silent => self.station.metrics.unanswered.add(1),
             OnError::Frames => {
@@ -198,12 +195,12 @@ impl Requests {
 /// Why there is no answer, as a sentence for people.
 const fn sentence(why: NoAnswer) -> &'static str {
     match why {
-        NoAnswer::UnknownEndpoint => "nobody answers there",
+        NoAnswer::UnknownEndpoint => "no service is available at the destination",
         NoAnswer::Rejected => "the request was refused",
-        NoAnswer::TooLarge => "the request or its answer is too large",
-        NoAnswer::NoReply => "there was no answer in time",
+        NoAnswer::TooLarge => "the request or its reply is too large",
+        NoAnswer::NoReply => "the request timed out",
         NoAnswer::Indeterminate => {
-            "there was no answer, and nobody knows whether the request was acted on"
+            "no reply was received; the request may or may not have been processed"
         }
     }
 }

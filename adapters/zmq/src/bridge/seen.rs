@@ -41,7 +41,8 @@ impl Client for Seen {
 
     fn end(&self) {
         let mut core = lock(&self.socket.core);
-        let _: Result<bool, _> = core.refuse(self.key, "ended by an operator", Duration::ZERO); // or gone already
+        let _: Result<bool, _> =
+            core.refuse(self.key, "disconnected by an operator", Duration::ZERO); // or gone already
     }
 }
 

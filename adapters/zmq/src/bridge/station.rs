@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_secs(1);
 const TRY_AGAIN: Duration = Duration::from_secs(30);
 
 const NOBODY: &str = "no peer is connected";
-const REFUSED: &str = "the other side refuses this gateway, or is not who it should be";
+const REFUSED: &str = "the peer refused the connection or failed the handshake; check the credentials, keys and socket type";
 
 /// One socket with everything around it.
 pub(super) struct Station {
@@ -316,7 +316,7 @@ impl Station {
                     socket = &*self.config.name,
                     endpoint = entry.endpoint,
                     reason = ?Claim(reason),
-                    "refused, trying again in 30 s"
+                    "connection refused by the peer, retrying in 30 s"
                 );
                 now
             });
@@ -346,7 +346,7 @@ impl Station {
                 if let Some(peer) = &event.peer {
                     self.meet(peer);
                 }
-                debug!(socket = &*self.config.name, "a peer is connected");
+                debug!(socket = &*self.config.name, "peer connected");
             }
             EventKind::Disconnected => {
                 if let Some(peer) = &event.peer {
@@ -408,7 +408,7 @@ fn ended(detail: &str) -> Ended {
         "" => Ended::Shutdown,
         "closed by the peer" => Ended::Client,
         "connection lost" => Ended::Lost,
-        "heartbeat timeout" | "peer silent beyond its TTL" => Ended::Silent,
+        "heartbeat timeout" | "heartbeat TTL expired" => Ended::Silent,
         detail if detail.starts_with("refused: ") => Ended::Refused,
         detail if detail.starts_with("peer error") => Ended::Declined,
         _ => Ended::ProtocolError,

@@ -141,7 +141,7 @@ impl Workers {
         if timeout_at(until(), answered).await.is_err() {
             info!(
                 socket = &*station.config.name,
-                "requests were not answered in time"
+                "shutdown timed out with requests still pending"
             );
         }
     }
@@ -188,7 +188,7 @@ impl Workers {
             self.station.metrics.late_reply.add(1);
             debug!(
                 socket = &*self.station.config.name,
-                "an answer that nobody waits for"
+                "dropped a reply that matches no pending request"
             );
             return;
         };

@@ -146,7 +146,7 @@ impl Core {
             SocketType::Rep => match frames.as_slice().iter().position(Bytes::is_empty) {
                 Some(at) if at > MAX_ENVELOPE_FRAMES => {
                     return Err(Violation::Misplaced {
-                        fact: "envelope above 16 frames",
+                        fact: "request envelope has more than 16 frames",
                     });
                 }
                 // Nothing behind the envelope is no request: so a peer with `probe_router` says that it is there.
@@ -190,7 +190,7 @@ impl Core {
 
     fn reply_in(&mut self, id: u64, mut frames: Frames) -> Result<bool, Violation> {
         let no_delimiter = Violation::Misplaced {
-            fact: "reply without delimiter",
+            fact: "reply has no empty delimiter frame",
         };
         let Some(asked) = self
             .asked
@@ -266,12 +266,12 @@ impl Core {
             }
             Command::Subscribe(_) | Command::Cancel(_) if !self.kind.is_publisher() => {
                 return Err(Violation::Misplaced {
-                    fact: "subscription to a socket that publishes nothing",
+                    fact: "SUBSCRIBE or CANCEL sent to a socket that is not PUB or XPUB",
                 });
             }
             Command::Join(_) | Command::Leave(_) if self.kind != SocketType::Radio => {
                 return Err(Violation::Misplaced {
-                    fact: "group of a socket that is no RADIO",
+                    fact: "JOIN or LEAVE sent to a socket that is not RADIO",
                 });
             }
             Command::Subscribe(prefix) | Command::Join(prefix) => {

@@ -103,7 +103,7 @@ pub(crate) async fn run(
             }
         }
         let Some(delay) = backoff.next() else {
-            let reason = "reconnecting is off".to_owned();
+            let reason = "reconnection is disabled".to_owned();
             shared.set_state(pipe, EndpointState::Failed { reason });
             break;
         };

@@ -237,7 +237,9 @@ impl Connection {
                 drop(closed);
                 Finish::Stopped
             }
-            End::Ending(Ending::Close) => Finish::Closed("routing id handed over".to_owned()),
+            End::Ending(Ending::Close) => {
+                Finish::Closed("routing id taken over by a new connection".to_owned())
+            }
             End::Ending(Ending::Refuse { reason, delay }) => {
                 event(EventKind::PeerRefused, 0, &reason);
                 // The peer is out of every table; what follows concerns only its stream.
@@ -304,14 +306,24 @@ async fn outside(
             }
         }
         AttachError::SecondPair => {
-            shared.emit(EventKind::AcceptFailed, endpoint, 0, "PAIR has its peer");
+            shared.emit(
+                EventKind::AcceptFailed,
+                endpoint,
+                0,
+                "PAIR socket already has a peer",
+            );
         }
         AttachError::TooManyPeers => {
             shared.emit(EventKind::AcceptFailed, endpoint, 0, "too many peers");
         }
         AttachError::Gone => return Outcome::Stopped,
     }
-    shared.emit(EventKind::Disconnected, endpoint, 0, "not attached");
+    shared.emit(
+        EventKind::Disconnected,
+        endpoint,
+        0,
+        "rejected after the handshake",
+    );
     Outcome::HandshakeFailed { fatal: None }
 }
 

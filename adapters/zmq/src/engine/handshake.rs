@@ -88,7 +88,7 @@ pub(crate) async fn run(
             return Err(Failed { fatal: None });
         }
         Ok(Err(Stop::Zap(code))) => {
-            let detail = "the authentication handler gave no answer that is one";
+            let detail = "invalid or missing reply from the authentication handler";
             shared.emit(
                 EventKind::HandshakeFailedProtocol,
                 endpoint,

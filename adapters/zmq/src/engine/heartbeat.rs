@@ -96,7 +96,7 @@ impl Pulse {
             } else if asked.is_some_and(|(at, _)| now >= at + timeout) {
                 return "heartbeat timeout";
             } else if ttl > 0 && now >= heard + ttl {
-                return "peer silent beyond its TTL";
+                return "heartbeat TTL expired";
             }
             if next_ping.is_some_and(|at| now >= at) {
                 if asked.is_none() {
@@ -152,7 +152,7 @@ mod tests {
                 panic!("heartbeats are off")
             })
             .await;
-        assert_eq!(why, "peer silent beyond its TTL");
+        assert_eq!(why, "heartbeat TTL expired");
         assert!(
             (69..=71).contains(&start.elapsed().as_secs()),
             "{:?}",

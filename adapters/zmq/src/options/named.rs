@@ -123,7 +123,7 @@ impl SocketOptions {
     /// options.set("heartbeat_ivl", 2000)?;
     /// assert_eq!(options.heartbeat_ivl.as_secs(), 2);
     /// let error = options.set("socks_proxy", "127.0.0.1:1080").unwrap_err();
-    /// assert_eq!(error.to_string(), "option socks_proxy: there is no SOCKS");
+    /// assert_eq!(error.to_string(), "option socks_proxy: SOCKS is not supported");
     /// # Ok::<(), Error>(())
     /// ```
     ///
@@ -145,10 +145,12 @@ impl SocketOptions {
         };
         match row.support {
             Support::Refused(fact) => no(fact),
-            Support::Elsewhere(_) => no("is not set by name: see the table of options"),
+            Support::Elsewhere(_) => {
+                no("cannot be set by name; see docs/zmq-options.md for the equivalent")
+            }
             Support::Set => match self.assign(row.name, &value.into()) {
                 Some(()) => Ok(()),
-                None => no("the value does not fit"),
+                None => no("the value has the wrong type or is out of range"),
             },
         }
     }
@@ -310,7 +312,7 @@ mod tests {
             }
         }
         let error = SocketOptions::default().set("sndhvm", 1).unwrap_err();
-        assert_eq!(error.to_string(), "no such option: sndhvm");
+        assert_eq!(error.to_string(), "unknown option: sndhvm");
     }
 
     #[test]

@@ -23,7 +23,7 @@ impl SocketOptions {
     pub fn validate(&self, kind: SocketType) -> Result<(), Error> {
         for (option, is_set, kinds) in self.of_some_types() {
             if is_set && !kinds.contains(&kind) {
-                let fact = "is not for this socket type";
+                let fact = "is not supported by this socket type";
                 return Err(Error::InvalidOption { option, fact });
             }
         }
@@ -106,7 +106,7 @@ impl SocketOptions {
             (
                 self.routing_id.as_deref().is_some_and(bad_id),
                 "routing_id",
-                "must have 1 to 255 octets and not start with 0",
+                "must be 1 to 255 bytes long and not start with a zero byte",
             ),
             (self.queue_bytes == 0, "queue_bytes", "must not be 0"),
             (self.max_frames == 0, "max_frames", "must not be 0"),
@@ -121,12 +121,12 @@ impl SocketOptions {
                         .reconnect_ivl
                         .is_some_and(|ivl| self.reconnect_ivl_max < ivl),
                 "reconnect_ivl_max",
-                "is below reconnect_ivl",
+                "must not be less than reconnect_ivl",
             ),
             (
                 self.heartbeat_ttl > Duration::from_millis(6_553_599),
                 "heartbeat_ttl",
-                "is above 6553.5 s",
+                "must not exceed 6553.5 s",
             ),
             (
                 self.req_relaxed && !self.req_correlate,
@@ -136,19 +136,19 @@ impl SocketOptions {
             (
                 self.max_peers == 0 || self.max_handshakes == 0,
                 "max_peers",
-                "limits of 0 admit nobody",
+                "max_peers and max_handshakes must be at least 1",
             ),
             (
                 self.metadata
                     .iter()
                     .any(|(name, _)| !name.starts_with("X-")),
                 "metadata",
-                "names start with X-",
+                "property names must start with X-",
             ),
             (
                 too_long,
                 "security",
-                "user and password have at most 255 octets",
+                "user name and password must be at most 255 bytes each",
             ),
             (
                 self.zap_enforce_domain
@@ -172,7 +172,7 @@ impl SocketOptions {
                     .as_deref()
                     .is_some_and(|name| !is_interface(name)),
                 "bind_to_device",
-                "must name an interface in 1 to 15 octets",
+                "must be an interface name of 1 to 15 bytes",
             ),
         ];
         rules

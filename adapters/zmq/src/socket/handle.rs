@@ -181,7 +181,7 @@ impl Handle {
         {
             return Err(Error::InvalidOption {
                 option: "security",
-                fact: "needs an authentication handler on the context, or an explicit list",
+                fact: "needs an authentication handler on the context, or a list of allowed users or keys",
             });
         }
         if tokio::runtime::Handle::try_current().is_err() {
@@ -222,7 +222,7 @@ impl Handle {
         }
         let taken = Error::InvalidOption {
             option: "connect_routing_id",
-            fact: "is in use",
+            fact: "is already in use",
         };
         let pipe = {
             let mut core = lock(&self.shared.core);

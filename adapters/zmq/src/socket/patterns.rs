@@ -130,7 +130,7 @@ impl RouterSocket {
         if routing_id.is_empty() || routing_id.len() > 255 {
             return Err(Error::InvalidOption {
                 option: "connect_routing_id",
-                fact: "must have 1 to 255 octets",
+                fact: "must be 1 to 255 bytes long",
             });
         }
         self.handle.connect(endpoint.as_ref(), Some(routing_id))

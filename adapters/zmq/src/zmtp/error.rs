@@ -14,31 +14,31 @@ pub enum Violation {
     #[error("not a ZMTP greeting")]
     NotZmtp,
     /// The peer speaks a version older than 3.0.
-    #[error("old version: ZMTP {major}.x")]
+    #[error("unsupported version ZMTP {major}.x: 3.0 or later is required")]
     OldVersion {
         /// The major version announced.
         major: u8,
     },
     /// The 20 octets of the mechanism differ from ours.
-    #[error("mechanism mismatch")]
+    #[error("security mechanism mismatch")]
     MechanismMismatch,
     /// Both sides announce to be the security server.
-    #[error("both sides are security servers")]
+    #[error("both sides are configured as the PLAIN or CURVE server")]
     BothServers,
     /// A frame sets one of the reserved flag bits 3-7.
-    #[error("reserved frame flags {flags:#04x}")]
+    #[error("reserved frame flags are set: {flags:#04x}")]
     ReservedFlags {
         /// The flags octet.
         flags: u8,
     },
     /// A command frame says that more frames follow.
-    #[error("command frame with the more flag")]
+    #[error("command frame has the MORE flag set")]
     CommandWithMore,
     /// A long size has its top bit set.
-    #[error("frame size above 2^63-1")]
+    #[error("frame size exceeds 2^63-1")]
     SizeTopBit,
     /// A frame or message is larger than we take.
-    #[error("too large: {got_bytes} bytes, at most {max_bytes}")]
+    #[error("message too large: {got_bytes} bytes, the limit is {max_bytes}")]
     TooLarge {
         /// Declared or summed size.
         got_bytes: u64,
@@ -52,7 +52,7 @@ pub enum Violation {
         max: usize,
     },
     /// A message frame came where only commands may come, or in clear text under CURVE.
-    #[error("message frame before its time")]
+    #[error("unexpected message frame: the handshake is incomplete or the frame is not encrypted")]
     UnexpectedMessage,
     /// A command that has no place in this state.
     #[error("unexpected command {name:?}")]
@@ -91,7 +91,7 @@ pub enum Violation {
         fact: &'static str,
     },
     /// The two socket types do not talk to each other.
-    #[error("incompatible socket type {theirs} for {ours}")]
+    #[error("incompatible socket type: the peer is {theirs}, this socket is {ours}")]
     IncompatibleSocketType {
         /// This side.
         ours: SocketType,
@@ -120,13 +120,13 @@ pub enum Violation {
         fact: &'static str,
     },
     /// The peer sent ERROR.
-    #[error("peer says: {reason}")]
+    #[error("peer sent ERROR: {reason}")]
     PeerError {
         /// The reason with control characters escaped.
         reason: String,
     },
     /// Our own authentication refused the peer.
-    #[error("authentication refused with status {status}")]
+    #[error("authentication failed with ZAP status {status}")]
     AuthenticationRefused {
         /// ZAP status: 300, 400 or 500.
         status: u16,

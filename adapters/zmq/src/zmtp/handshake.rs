@@ -579,7 +579,7 @@ impl Handshake {
         match socket_type {
             None if self.local.require_socket_type => {
                 return Err(Violation::InvalidMetadata {
-                    fact: "no Socket-Type",
+                    fact: "missing Socket-Type",
                 });
             }
             Some(theirs) if !self.local.socket_type.accepts(theirs) => {

@@ -37,12 +37,12 @@ impl Metadata {
     pub fn push(&mut self, name: &str, value: Bytes) -> Result<(), Violation> {
         if !is_name(name.as_bytes()) {
             return Err(Violation::InvalidMetadata {
-                fact: "property name",
+                fact: "invalid property name",
             });
         }
         if value.len() > MAX_METADATA_BYTES || self.properties.len() >= MAX_PROPERTIES {
             return Err(Violation::InvalidMetadata {
-                fact: "too many properties or too long",
+                fact: "more than 64 properties, or a value larger than 64 KiB",
             });
         }
         self.properties.push((name.to_owned(), value));
@@ -82,7 +82,9 @@ impl Metadata {
     /// Socket-Type.
     pub fn decode(body: &Bytes, malformed: &Violation) -> Result<Self, Violation> {
         if body.len() > MAX_METADATA_BYTES {
-            return Err(Violation::InvalidMetadata { fact: "too long" });
+            return Err(Violation::InvalidMetadata {
+                fact: "larger than 64 KiB",
+            });
         }
         let mut reader = Reader::new(body);
         let mut metadata = Self::new();
@@ -99,7 +101,7 @@ impl Metadata {
             let name = String::from_utf8_lossy(name).into_owned();
             if name.eq_ignore_ascii_case(SOCKET_TYPE) && metadata.get(SOCKET_TYPE).is_some() {
                 return Err(Violation::InvalidMetadata {
-                    fact: "Socket-Type twice",
+                    fact: "duplicate Socket-Type",
                 });
             }
             metadata.properties.push((name, body.slice_ref(value)));

@@ -122,7 +122,7 @@ async fn zmq_19_5_a_peer_that_announces_its_silence_is_held_to_it() {
     hasty.send(b"\x04\x09\x04PING\x00\x02ab").await;
     assert_eq!(hasty.frame().await, (4, b"\x04PONGab".to_vec()));
     let lost = event(&mut monitor, EventKind::Disconnected).await;
-    assert_eq!(lost.detail, "peer silent beyond its TTL");
+    assert_eq!(lost.detail, "heartbeat TTL expired");
     assert_eq!(pull.peers().len(), 1, "70 s are not over");
 }
 

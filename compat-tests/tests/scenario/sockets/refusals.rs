@@ -105,7 +105,7 @@ delivery = "at-most-once"
         let counted = tokio::time::timeout(PATIENCE, counted).await;
         counted.unwrap_or_else(|_| panic!("{frames} is not counted as {cause}"));
     }
-    let said = gateway.process.line("have other frames than", PATIENCE);
+    let said = gateway.process.line("frame count does not match", PATIENCE);
     let said = said.await.expect("the log says why every message is lost");
     assert!(said.contains("a topic and a payload"), "{said}");
     gateway.law_holds().await;
