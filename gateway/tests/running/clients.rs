@@ -98,7 +98,7 @@ fn gateway_4_clients_of_every_protocol_are_shown_and_hear_why_they_are_ended() {
     greeting.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
     for (listener, protocol, granted, hello, reason) in [
         (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
-        (ZMQ, "zmq", "", greeting, "ended by an operator"),
+        (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
     ] {
         let gateway = Gateway::run(&format!(
             "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\nlisten = 'in'\npublish = ['{granted}']"
