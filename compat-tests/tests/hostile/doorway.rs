@@ -186,7 +186,7 @@ async fn cn_9_the_65th_connection_of_a_key_is_closed() {
     }
     let (code, reason) = dial().dial(served.addr).await.unwrap().closed().await;
     assert_eq!(code, codes::LIMIT_EXCEEDED);
-    assert_eq!(reason, "more than 64 connections of one peer");
+    assert_eq!(reason, "more than 64 connections from one peer");
     for raw in &held {
         raw.is_open();
     }

@@ -48,10 +48,10 @@ pub enum Error {
     #[error("no endpoint at the path")]
     UnknownEndpoint,
     /// What the peer has at the path does not serve this.
-    #[error("not supported at the path")]
+    #[error("the endpoint at the path does not support this messaging pattern")]
     Unsupported,
     /// A stream toward a local-socket peer was needed and the peer had parked no connection.
-    #[error("the peer has parked no connection")]
+    #[error("the Unix socket peer has no spare connection to receive on")]
     NoParkedConnection,
     /// The request was accepted and will not be answered. It may have had an effect.
     #[error("the peer will not reply")]
@@ -69,7 +69,7 @@ pub enum Error {
     #[error("limit exceeded{}", Tail(.0.as_ref()))]
     LimitExceeded(Option<CloseReason>),
     /// The connection carries no datagrams.
-    #[error("the connection carries no datagrams")]
+    #[error("datagrams are not enabled on this connection")]
     DatagramsUnavailable,
     /// A datagram is larger than the connection carries.
     #[error("datagram is larger than {max} bytes")]
@@ -165,7 +165,7 @@ impl From<ErrorCode> for Error {
             ErrorCode::UnknownEndpoint => Self::UnknownEndpoint,
             ErrorCode::Rejected => Self::Rejected,
             ErrorCode::Unsupported => Self::Unsupported,
-            ErrorCode::Internal => Self::Transport("the peer failed internally".into()),
+            ErrorCode::Internal => Self::Transport("the peer reported an internal error".into()),
             ErrorCode::NoReply => Self::NoReply,
         }
     }
@@ -179,7 +179,9 @@ impl From<StopReason> for Error {
             StopReason::UnknownEndpoint => Self::UnknownEndpoint,
             StopReason::Unsupported => Self::Unsupported,
             StopReason::LimitExceeded => Self::LimitExceeded(None),
-            StopReason::Other(code) => Self::Transport(format!("stopped with code {code}")),
+            StopReason::Other(code) => {
+                Self::Transport(format!("the peer stopped the stream with code {code}"))
+            }
         }
     }
 }

@@ -25,7 +25,7 @@ pub struct Filter(Text);
 #[non_exhaustive]
 pub enum FilterError {
     /// Longer than [`MAX_FILTER_BYTES`].
-    #[error("filter of {got_bytes} bytes is over the cap of {max_bytes}")]
+    #[error("filter of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     TooLong {
         /// Length of the refused text.
         got_bytes: usize,
@@ -33,13 +33,13 @@ pub enum FilterError {
         max_bytes: usize,
     },
     /// `*` or `#` shares its segment with other bytes.
-    #[error("wildcard is not alone in segment {segment}")]
+    #[error("a wildcard must be a whole segment, but segment {segment} has other characters")]
     WildcardNotAlone {
         /// Index of the segment, from 0.
         segment: usize,
     },
     /// `#` stands before the last segment.
-    #[error("`#` in segment {segment} is not the last segment")]
+    #[error("`#` must be the last segment, but is segment {segment}")]
     RestNotLast {
         /// Index of the segment, from 0.
         segment: usize,

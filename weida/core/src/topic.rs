@@ -15,7 +15,7 @@ pub struct Topic(Text);
 
 /// A text is too long to be a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("topic of {got_bytes} bytes is over the cap of {max_bytes}")]
+#[error("topic of {got_bytes} bytes exceeds the limit of {max_bytes}")]
 pub struct TopicTooLong {
     /// Length of the refused text.
     pub got_bytes: usize,

@@ -27,10 +27,10 @@ pub struct TraceContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
     /// Not 55 bytes.
-    #[error("a traceparent has 55 bytes")]
+    #[error("traceparent must be 55 bytes long")]
     Length,
     /// Hyphens are not where they belong.
-    #[error("a traceparent has hyphens at 2, 35 and 52")]
+    #[error("traceparent must have hyphens at offsets 2, 35 and 52")]
     Layout,
     /// A byte is not a lowercase hex digit.
     #[error("a traceparent field is not lowercase hex")]
@@ -39,7 +39,7 @@ pub enum TraceError {
     #[error("traceparent version ff is forbidden")]
     ForbiddenVersion,
     /// Trace id or span id is all zero.
-    #[error("a traceparent id is all zero")]
+    #[error("traceparent trace ID or span ID is all zeros")]
     ZeroId,
 }
 

@@ -81,7 +81,7 @@ pub fn encode_datagram_record(payload: &[u8], out: &mut impl BufMut) -> Result<(
 
 /// A record longer than [`LOCAL_MAX_DATAGRAM`]: a violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a datagram record of {got_bytes} bytes is over the cap of {LOCAL_MAX_DATAGRAM}")]
+#[error("datagram record of {got_bytes} bytes exceeds the limit of {LOCAL_MAX_DATAGRAM}")]
 pub struct RecordTooLong {
     /// Its length as announced.
     pub got_bytes: u64,

@@ -22,13 +22,13 @@ pub enum DecodeError {
         kind: u8,
     },
     /// A frame kind stands where it may not.
-    #[error("frame kind {kind} may not stand here")]
+    #[error("frame kind {kind} is not allowed on this stream")]
     MisplacedKind {
         /// The kind byte.
         kind: u8,
     },
     /// A header is announced longer than this side accepts.
-    #[error("header of {header_bytes} bytes is over the cap of {max_bytes}")]
+    #[error("header of {header_bytes} bytes exceeds the limit of {max_bytes}")]
     HeaderTooLarge {
         /// Announced length.
         header_bytes: u64,
@@ -93,7 +93,7 @@ pub enum DecodeError {
         key: u64,
     },
     /// A text is over its cap.
-    #[error("text of key {key} has {got_bytes} bytes, over the cap of {max_bytes}")]
+    #[error("text of key {key} has {got_bytes} bytes; the limit is {max_bytes}")]
     StringTooLong {
         /// The key.
         key: u64,
@@ -103,7 +103,7 @@ pub enum DecodeError {
         max_bytes: usize,
     },
     /// A list is over its cap.
-    #[error("list of key {key} has {got} items, over the cap of {max}")]
+    #[error("list of key {key} has {got} items; the limit is {max}")]
     ListTooLong {
         /// The key.
         key: u64,
@@ -119,13 +119,13 @@ pub enum DecodeError {
         max: usize,
     },
     /// Bytes follow the map inside the header or record.
-    #[error("{bytes} bytes follow the map")]
+    #[error("{bytes} trailing bytes after the map")]
     TrailingBytes {
         /// How many.
         bytes: usize,
     },
     /// A value outside its enumeration.
-    #[error("{dimension} {value} is not defined")]
+    #[error("unknown {dimension} value {value}")]
     UnknownLevel {
         /// Which enumeration.
         dimension: &'static str,
@@ -136,13 +136,13 @@ pub enum DecodeError {
     #[error("invalid guarantee set")]
     InvalidGuarantees(#[source] GuaranteeError),
     /// A HELLO requires more than it offers itself.
-    #[error("the HELLO requires more than it offers")]
+    #[error("HELLO requires guarantees that it does not offer")]
     RequiredExceedsOffered,
     /// A filter breaks the grammar.
     #[error("invalid filter")]
     InvalidFilter(#[source] FilterError),
     /// A producer name is not 32 bytes.
-    #[error("producer name of {got_bytes} bytes instead of 32")]
+    #[error("producer name must be 32 bytes, got {got_bytes}")]
     ProducerLength {
         /// Announced length.
         got_bytes: usize,
@@ -157,7 +157,7 @@ pub enum DecodeError {
         report_id: u64,
     },
     /// Report levels do not strictly ascend.
-    #[error("report level {level} does not ascend")]
+    #[error("report level {level} is not in ascending order")]
     LevelNotAscending {
         /// The level that is not above its predecessor.
         level: u64,
@@ -169,7 +169,7 @@ pub enum DecodeError {
         level: u64,
     },
     /// A segment layer above 15.
-    #[error("layer {layer} is above 15")]
+    #[error("layer {layer} exceeds the maximum of 15")]
     LayerTooHigh {
         /// The layer.
         layer: u64,
@@ -181,7 +181,7 @@ pub enum DecodeError {
         layer: u8,
     },
     /// A record is over its cap.
-    #[error("record of {got_bytes} bytes is over the cap of {max_bytes}")]
+    #[error("record of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     RecordTooLong {
         /// Announced length.
         got_bytes: u64,
@@ -214,7 +214,7 @@ impl From<DecodeError> for Error {
 #[non_exhaustive]
 pub enum EncodeError {
     /// A text is over its cap.
-    #[error("{field} of {got_bytes} bytes is over the cap of {max_bytes}")]
+    #[error("{field} of {got_bytes} bytes exceeds the limit of {max_bytes}")]
     TooLong {
         /// Which field.
         field: &'static str,
@@ -224,7 +224,7 @@ pub enum EncodeError {
         max_bytes: usize,
     },
     /// A list is over its cap.
-    #[error("{got} {field} are over the cap of {max}")]
+    #[error("{got} {field} exceed the limit of {max}")]
     TooMany {
         /// Which field.
         field: &'static str,
@@ -234,7 +234,7 @@ pub enum EncodeError {
         max: usize,
     },
     /// The header is longer than the peer accepts.
-    #[error("header of {header_bytes} bytes is over the peer's cap of {max_bytes}")]
+    #[error("header of {header_bytes} bytes exceeds the peer's limit of {max_bytes}")]
     HeaderTooLarge {
         /// Encoded length.
         header_bytes: usize,
@@ -245,7 +245,7 @@ pub enum EncodeError {
     #[error("invalid filter")]
     InvalidFilter(#[source] FilterError),
     /// Report levels and report id must come together.
-    #[error("report levels and report id come together or not at all")]
+    #[error("report levels and report id must be set together")]
     ReportIdMismatch,
     /// A level in the reserved range 6..=15.
     #[error("level {level} is reserved")]
@@ -254,7 +254,7 @@ pub enum EncodeError {
         level: u64,
     },
     /// A layer above 15.
-    #[error("layer {layer} is above 15")]
+    #[error("layer {layer} exceeds the maximum of 15")]
     LayerTooHigh {
         /// The layer.
         layer: u8,
@@ -266,10 +266,10 @@ pub enum EncodeError {
     #[error("invalid guarantee set")]
     InvalidGuarantees(#[source] GuaranteeError),
     /// A HELLO must offer what it requires.
-    #[error("requires more than it offers")]
+    #[error("HELLO requires guarantees that it does not offer")]
     RequiredExceedsOffered,
     /// A number has no varint form.
-    #[error("{value} is above 2^62-1")]
+    #[error("{value} exceeds the varint maximum of 2^62-1")]
     VarintRange {
         /// The number.
         value: u64,

@@ -51,19 +51,19 @@ pub enum ExtensionValue<'a> {
 #[non_exhaustive]
 pub enum ExtensionError {
     /// The key belongs to the protocol.
-    #[error("key {key} is below 64 and belongs to the protocol")]
+    #[error("key {key} is reserved; extension keys start at 64")]
     ReservedKey {
         /// The key.
         key: u64,
     },
     /// The key is set already.
-    #[error("key {key} is set already")]
+    #[error("key {key} is already set")]
     Duplicate {
         /// The key.
         key: u64,
     },
     /// The list is too long.
-    #[error("list of {got} items is over the cap of {max}")]
+    #[error("list of {got} items exceeds the limit of {max}")]
     ListTooLong {
         /// Item count.
         got: usize,

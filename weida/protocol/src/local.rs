@@ -72,7 +72,7 @@ pub enum Opening {
 
 /// An opening or chunk kind that does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown kind {0} on a local connection")]
+#[error("unknown local connection kind {0}")]
 pub struct UnknownKind(pub u8);
 
 impl Opening {

@@ -29,7 +29,7 @@ pub struct Agreed {
 #[non_exhaustive]
 pub enum NegotiateError {
     /// No version in common.
-    #[error("no common version")]
+    #[error("no common protocol version")]
     NoCommonVersion,
     /// The peer requires a capability this side does not list.
     #[error("the peer requires capability {capability}")]
@@ -38,10 +38,10 @@ pub enum NegotiateError {
         capability: u64,
     },
     /// A dimension without a weaker of two differs.
-    #[error("guarantees cannot be compared")]
+    #[error("incompatible guarantees")]
     Incomparable(#[source] GuaranteeError),
     /// What both can honour does not reach what one requires.
-    #[error("{} not reached by what both offer", if *.peers_requirement { "the peer's requirement is" } else { "our requirement is" })]
+    #[error("the guarantees that both peers offer are weaker than {} requires", if *.peers_requirement { "the remote peer" } else { "this peer" })]
     GuaranteeNotOffered {
         /// Whether it is the peer's requirement.
         peers_requirement: bool,

@@ -117,9 +117,7 @@ pub(crate) async fn dial(
 
 /// An address of a transport this build does not have.
 pub(crate) fn not_built(addr: &Address) -> Error {
-    Error::InvalidAddress(format!(
-        "\"{addr}\" names a transport this version does not have"
-    ))
+    Error::InvalidAddress(format!("\"{addr}\" uses an unsupported transport"))
 }
 
 async fn quic(
@@ -162,7 +160,7 @@ async fn quic(
 /// A link to whatever answers on a bus of this process.
 async fn on_bus(shared: &Arc<Shared>, addr: &InprocAddr) -> Result<Connection> {
     let Some(bus) = inproc::find(&addr.bus) else {
-        let nobody = "nothing answers on the bus";
+        let nobody = "no listener is bound to the in-process bus";
         return Err(io::Error::new(io::ErrorKind::ConnectionRefused, nobody).into());
     };
     let (near, far) = End::pair(Allowance::of(&shared.config.limits), bus.allowance());
@@ -239,7 +237,7 @@ struct Abandoned(Option<Connection>);
 impl Drop for Abandoned {
     fn drop(&mut self) {
         if let Some(connection) = self.0.take() {
-            connection.close(codes::SHUTDOWN, "dial abandoned");
+            connection.close(codes::SHUTDOWN, "connection attempt canceled");
         }
     }
 }

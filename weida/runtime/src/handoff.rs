@@ -130,10 +130,10 @@ pub(crate) struct HeldDatagram<'a> {
 pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldDatagram<'_>>> {
     let input = &mut bytes;
     if take(input, 1)? != [FORMAT] {
-        return Err(invalid("not a hand-over, or one of another version"));
+        return Err(invalid("unknown handoff format or version"));
     }
     if take_addr(input)? != local {
-        let what = "the hand-over is of a socket bound to another address";
+        let what = "the handoff is for a socket bound to a different address";
         return Err(Error::Io(io::Error::new(io::ErrorKind::InvalidInput, what)));
     }
     let mut datagrams = Vec::new();
@@ -143,12 +143,12 @@ pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldData
         }
         let to = take_addr(input)?;
         if !is_a_client(to) || to.is_ipv4() != local.is_ipv4() {
-            return Err(invalid("a destination that no client has"));
+            return Err(invalid("invalid datagram destination address"));
         }
         let from = take_ip(input)?;
         let len = usize::from(u16::from_be_bytes(take_array(input)?));
         if len == 0 || len > MAX_HELD_BYTES {
-            return Err(invalid("a datagram that is empty or above 1500 bytes"));
+            return Err(invalid("datagram is empty or larger than 1500 bytes"));
         }
         let bytes = take(input, len)?;
         datagrams.push(HeldDatagram { to, from, bytes });
@@ -193,7 +193,7 @@ fn put_addr(out: &mut Vec<u8>, addr: SocketAddr) {
 
 fn take<'a>(input: &mut &'a [u8], len: usize) -> Result<&'a [u8]> {
     let Some((head, rest)) = input.split_at_checked(len) else {
-        return Err(invalid("cut off"));
+        return Err(invalid("truncated handoff data"));
     };
     *input = rest;
     Ok(head)
@@ -201,7 +201,9 @@ fn take<'a>(input: &mut &'a [u8], len: usize) -> Result<&'a [u8]> {
 
 fn take_array<const N: usize>(input: &mut &[u8]) -> Result<[u8; N]> {
     let bytes = take(input, N)?;
-    bytes.try_into().map_err(|_| invalid("cut off"))
+    bytes
+        .try_into()
+        .map_err(|_| invalid("truncated handoff data"))
 }
 
 fn take_ip(input: &mut &[u8]) -> Result<Option<IpAddr>> {
@@ -209,12 +211,12 @@ fn take_ip(input: &mut &[u8]) -> Result<Option<IpAddr>> {
         [0] => None,
         [4] => Some(Ipv4Addr::from(take_array::<4>(input)?).into()),
         [6] => Some(Ipv6Addr::from(take_array::<16>(input)?).into()),
-        _ => return Err(invalid("an address of no known family")),
+        _ => return Err(invalid("unknown address family")),
     })
 }
 
 fn take_addr(input: &mut &[u8]) -> Result<SocketAddr> {
-    let ip = take_ip(input)?.ok_or_else(|| invalid("no address"))?;
+    let ip = take_ip(input)?.ok_or_else(|| invalid("handoff data has no address"))?;
     let port = u16::from_be_bytes(take_array(input)?);
     let scope = u32::from_be_bytes(take_array(input)?);
     let mut addr = SocketAddr::new(ip, port);

@@ -231,7 +231,9 @@ impl Identity {
             .collect::<std::result::Result<Vec<_>, _>>()
             .map_err(|_| Error::Tls("certificate chain is not valid PEM".into()))?;
         if chain.is_empty() {
-            return Err(Error::Tls("no certificate in the chain's PEM".into()));
+            return Err(Error::Tls(
+                "no certificate found in the certificate PEM".into(),
+            ));
         }
         Ok(chain)
     }
@@ -240,7 +242,7 @@ impl Identity {
         let pem = self.key.load()?;
         // The parser's error could quote the input; the input is a secret.
         PrivateKeyDer::from_pem_slice(&pem)
-            .map_err(|_| Error::Tls("no private key in the key's PEM".into()))
+            .map_err(|_| Error::Tls("no private key found in the key PEM".into()))
     }
 
     /// Everything a handshake needs, checked: the chain parses, the key signs,
@@ -250,11 +252,11 @@ impl Identity {
         let fingerprint = leaf_fingerprint(&chain[0])?;
         let key = SecretKey(self.load_key()?);
         let signer = rustls::crypto::ring::sign::any_supported_type(&key.0)
-            .map_err(|_| Error::Tls("private key of an unsupported kind".into()))?;
+            .map_err(|_| Error::Tls("unsupported private key type".into()))?;
         let certified = CertifiedKey::new(chain, signer);
         certified
             .keys_match()
-            .map_err(|_| Error::Tls("private key does not belong to the certificate".into()))?;
+            .map_err(|_| Error::Tls("private key does not match the certificate".into()))?;
         Ok(Material {
             fingerprint,
             certified: Arc::new(certified),

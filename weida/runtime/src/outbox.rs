@@ -190,7 +190,7 @@ impl Queued {
         state.draining = false;
         drop(state);
         self.give_up(left, shared);
-        tracing::warn!(bodies = left, "given up: no peer is there to take them");
+        tracing::warn!(bodies = left, "dropped queued messages: no peer connected");
         self.room.notify_waiters();
     }
 
@@ -236,7 +236,7 @@ async fn drain(queue: Arc<Queued>, dialler: Arc<Dialler>) {
                 }
                 Err(Unstarted::Error(error)) => {
                     // Written in part and lost, or refused: at most once.
-                    tracing::debug!(%error, "a queued body was lost");
+                    tracing::debug!(%error, "failed to send a queued message");
                     queue.give_up(1, shared);
                     break;
                 }

@@ -103,7 +103,7 @@ impl Pool {
         {
             let lease = Lease::new(shared, target, winner);
             drop(entries);
-            connection.close(codes::SHUTDOWN, "another dial of this address won");
+            connection.close(codes::SHUTDOWN, "duplicate connection");
             return Ok(lease);
         }
         let stranger = entries.0.iter().any(|(known, entry)| {
@@ -113,10 +113,13 @@ impl Pool {
         });
         if stranger {
             drop(entries);
-            connection.close(codes::SHUTDOWN, "another peer holds this address");
+            connection.close(
+                codes::SHUTDOWN,
+                "already connected to a different peer at this address",
+            );
             let error = match proved.as_ref().and_then(PeerIdentity::key) {
                 Some(fingerprint) => Error::Untrusted(fingerprint),
-                None => Error::Tls("another peer holds this address".into()),
+                None => Error::Tls("already connected to a different peer at this address".into()),
             };
             return Err(error.into());
         }

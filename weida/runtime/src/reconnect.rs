@@ -106,14 +106,12 @@ pub enum GiveUp {
 impl fmt::Display for GiveUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Policy { attempts: 0 } => f.write_str("it is not redialled"),
-            Self::Policy { attempts } => write!(f, "{attempts} redials failed"),
+            Self::Policy { attempts: 0 } => f.write_str("reconnecting is disabled"),
+            Self::Policy { attempts } => write!(f, "{attempts} reconnect attempts failed"),
             Self::PeerChanged {
                 presented: Some(key),
-            } => write!(f, "another key answered: {key}"),
-            Self::PeerChanged { presented: None } => {
-                f.write_str("a peer answered that proved no key")
-            }
+            } => write!(f, "the peer presented a different key: {key}"),
+            Self::PeerChanged { presented: None } => f.write_str("the peer presented no key"),
             Self::Failed(why) => f.write_str(why),
         }
     }

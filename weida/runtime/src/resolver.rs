@@ -166,7 +166,9 @@ impl LookupGate {
             let running = running.ok_or(Error::LimitExceeded(None))?;
             match running.await {
                 Some(found) => Ok(found?),
-                None => Err(Error::Runtime("the runtime stopped during a lookup".into())),
+                None => Err(Error::Runtime(
+                    "the runtime stopped during a DNS lookup".into(),
+                )),
             }
         })
     }
@@ -222,7 +224,7 @@ impl Lookup<'_> {
     ) -> Result<Vec<SocketAddr>> {
         if port.is_none() && self.discovery == Discovery::Single {
             return Err(Error::InvalidAddress(format!(
-                "{host:?} has no port, and sets of nodes are switched off"
+                "{host:?} has no port, which Discovery::Single requires"
             )));
         }
         if let Some(literal) = ip_literal(host) {
@@ -236,7 +238,7 @@ impl Lookup<'_> {
         // The cap is ours to keep, whoever wrote the resolver.
         found.truncate(self.max_addresses);
         if found.is_empty() {
-            let why = format!("{host:?} has no address");
+            let why = format!("{host:?} did not resolve to any address");
             return Err(io::Error::new(io::ErrorKind::NotFound, why).into());
         }
         Ok(found)
@@ -280,8 +282,10 @@ where
         match exec.timeout(attempt_timeout, dial(*candidate)).await {
             Some(Ok(connected)) => return Ok(connected),
             Some(Err(Error::Untrusted(presented))) => return Err(Error::Untrusted(presented)),
-            Some(Err(error)) => tracing::debug!(%candidate, %error, "address failed, next one"),
-            None => tracing::debug!(%candidate, "address silent, next one"),
+            Some(Err(error)) => {
+                tracing::debug!(%candidate, %error, "connection failed; trying the next address")
+            }
+            None => tracing::debug!(%candidate, "connection timed out; trying the next address"),
         }
     }
     dial(*last).await

@@ -376,7 +376,7 @@ pub(crate) fn handshake_failure(error: &quinn::ConnectionError) -> Option<Error>
         48 => "unknown certificate authority",
         49 => "access denied",
         116 => "the peer requires a client certificate",
-        120 => "the peer does not speak this protocol (ALPN)",
+        120 => "the peer does not support this protocol (ALPN)",
         _ => "handshake failed",
     };
     let mut text = format!("{what} (alert {alert})");
@@ -417,7 +417,7 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
 }
 
 fn unusable(error: impl fmt::Display) -> Error {
-    Error::Tls(format!("unusable TLS configuration: {error}"))
+    Error::Tls(format!("invalid TLS configuration: {error}"))
 }
 
 /// A dial's certificate, read from its source when the dial began. It is

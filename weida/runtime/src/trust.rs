@@ -179,7 +179,7 @@ impl TrustSource {
     /// [`IdentityEvent::RenewalFailed`].
     pub fn update(&self, trust: Trust) {
         if !self.inner.external {
-            self.report_failure("only an external trust source takes updates");
+            self.report_failure("only an external trust source can be updated");
             return;
         }
         {

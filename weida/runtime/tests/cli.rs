@@ -199,14 +199,14 @@ async fn a_misspelled_path_is_told_on_both_sides() {
     let both = async {
         assert_eq!(told.next_line().await.unwrap().unwrap(), "subscribed");
         let hint = told.next_line().await.unwrap().unwrap();
-        assert!(hint.starts_with("nothing yet; "), "{hint}");
+        assert!(hint.starts_with("no messages yet; "), "{hint}");
         loop {
             let line = log
                 .next_line()
                 .await
                 .unwrap()
                 .expect("a line names the path");
-            if line.contains("nothing is published") {
+            if line.contains("without a publisher") {
                 assert!(line.contains("\"/dm\""), "{line}");
                 break;
             }
@@ -220,7 +220,7 @@ async fn cli_1_exit_1_for_another_pattern() {
     let served = Served::start(&["--sink"], "/jobs").await;
     let output = run(&["request", &served.address], b"x").await;
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
-    assert!(stderr(&output).contains("another pattern"));
+    assert!(stderr(&output).contains("`request` for a replier"));
 }
 
 #[tokio::test]
@@ -266,7 +266,7 @@ async fn cli_5_indeterminate_has_no_code_of_its_own() {
     let (output, ()) = tokio::join!(run(&arguments, b"begun"), serving);
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
     assert!(
-        stderr(&output).contains("may or may not have happened"),
+        stderr(&output).contains("may or may not have received"),
         "{}",
         stderr(&output)
     );

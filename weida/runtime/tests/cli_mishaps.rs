@@ -145,7 +145,7 @@ async fn a_shortage_of_descriptors_loses_nothing_that_had_a_receipt() {
     soon(pusher.connect(&url)).await.unwrap();
     // More of them than the server may have; they say nothing.
     let silent: Vec<_> = (0..80).map(|_| UnixStream::connect(&socket)).collect();
-    while !line(&mut said).await.contains("cannot accept") {}
+    while !line(&mut said).await.contains("failed to accept") {}
     for n in 0..SENT {
         let delivered = async {
             let mut transfer = pusher.open(TransferMeta::default()).await?;

@@ -125,7 +125,7 @@ async fn send_waits_for_a_report() {
             let line = json!({ "schema": 1, "receipt": true, "bytes": 5, "reported": "accepted" });
             assert_eq!(told(&output.stderr), line);
         } else {
-            assert!(said.contains("not known to be accepted"), "{said}");
+            assert!(said.contains("not confirmed as accepted"), "{said}");
         }
     }
 }

@@ -339,7 +339,7 @@ async fn cn_9_s8_11_a_proved_key_has_its_own_cap() {
     assert!(matches!(error, Error::LimitExceeded(Some(_))), "{error}");
     assert_eq!(
         reason.as_deref(),
-        Some("more than 2 connections of one peer")
+        Some("more than 2 connections from one peer")
     );
     let stranger = Identity::generate().unwrap();
     let other = runtime.peer(ClientTls::new(Trust::by_address()).with_identity(stranger));

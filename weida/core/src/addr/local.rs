@@ -52,7 +52,7 @@ impl InprocAddr {
     pub fn parse(input: &str) -> Result<Self, Error> {
         let (bus, path) = split_local(input, SCHEME_INPROC)?;
         if bus.is_empty() || bus.len() > MAX_BUS_BYTES || has_control(bus) {
-            return Err(invalid("bad bus name", input));
+            return Err(invalid("invalid bus name", input));
         }
         Ok(Self {
             bus: bus.to_owned(),
@@ -87,7 +87,7 @@ impl UnixAddr {
         let (encoded, path) = split_local(input, SCHEME_UNIX)?;
         let socket = percent_decode(encoded)
             .filter(|socket| !socket.is_empty() && !socket.contains('\0'))
-            .ok_or_else(|| invalid("bad socket path", input))?;
+            .ok_or_else(|| invalid("invalid socket path", input))?;
         if socket.len() > MAX_SOCKET_PATH_BYTES {
             return Err(invalid("socket path is too long", input));
         }
@@ -132,7 +132,7 @@ impl PipeAddr {
         let (name, path) = split_local(input, SCHEME_PIPE)?;
         let fits = (1..=MAX_PIPE_NAME_BYTES).contains(&name.len());
         if !fits || has_control(name) || name.contains('\\') {
-            return Err(invalid("bad pipe name", input));
+            return Err(invalid("invalid pipe name", input));
         }
         Ok(Self {
             name: name.to_owned(),

@@ -60,7 +60,7 @@ impl Address {
     pub fn parse(input: &str) -> Result<Self, Error> {
         let (scheme, _) = input
             .split_once("://")
-            .ok_or_else(|| invalid("no scheme", input))?;
+            .ok_or_else(|| invalid("missing scheme such as weida://", input))?;
         match scheme {
             SCHEME => EndpointAddr::parse(input).map(Self::Quic),
             SCHEME_INPROC => InprocAddr::parse(input).map(Self::Inproc),
@@ -121,7 +121,9 @@ fn split<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> 
         .strip_prefix(scheme)
         .and_then(|rest| rest.strip_prefix("://"))
         .ok_or_else(|| invalid("wrong scheme", input))?;
-    let slash = rest.find('/').ok_or_else(|| invalid("no path", input))?;
+    let slash = rest
+        .find('/')
+        .ok_or_else(|| invalid("missing endpoint path", input))?;
     let (authority, path) = rest.split_at(slash);
     validate_endpoint_path(path)?;
     Ok((authority, path))
@@ -131,7 +133,10 @@ fn split<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> 
 fn split_local<'a>(input: &'a str, scheme: &str) -> Result<(&'a str, &'a str), Error> {
     let (authority, path) = split(input, scheme)?;
     if authority.contains('@') {
-        return Err(invalid("a local address names no key", input));
+        return Err(invalid(
+            "a local address cannot contain a fingerprint",
+            input,
+        ));
     }
     Ok((authority, path))
 }

@@ -34,14 +34,14 @@ impl EndpointAddr {
             Some((key, rest)) => {
                 let key = key
                     .parse()
-                    .map_err(|_| invalid("`@` without a fingerprint", input))?;
+                    .map_err(|_| invalid("expected a sha256:HEX fingerprint before `@`", input))?;
                 (Some(key), rest)
             }
         };
-        let (host, port) = split_host(authority).ok_or_else(|| invalid("bad host", input))?;
+        let (host, port) = split_host(authority).ok_or_else(|| invalid("invalid host", input))?;
         let port = match port {
             None => None,
-            Some(text) => Some(parse_port(text).ok_or_else(|| invalid("bad port", input))?),
+            Some(text) => Some(parse_port(text).ok_or_else(|| invalid("invalid port", input))?),
         };
         Ok(Self {
             host: host.to_owned(),

@@ -42,19 +42,19 @@ pub struct GuaranteeSet {
 #[non_exhaustive]
 pub enum GuaranteeError {
     /// Two sides declare a dimension that has no weaker of two differently.
-    #[error("the two sides declare {dimension} differently")]
+    #[error("the two peers have different {dimension} settings")]
     Incomparable {
         /// The dimension.
         dimension: &'static str,
     },
     /// Durability without `Stored` or `Replicated`.
-    #[error("durability needs the acknowledgement level stored or replicated")]
+    #[error("durability requires the acknowledgement level `stored` or `replicated`")]
     DurabilityWithoutStore,
     /// A replica count without `Replicated`.
-    #[error("a replica count needs the acknowledgement level replicated")]
+    #[error("a replica count requires the acknowledgement level `replicated`")]
     ReplicasWithoutReplication,
     /// A replica count below 2.
-    #[error("{replicas} replicas are not a replication")]
+    #[error("replica count must be at least 2, got {replicas}")]
     TooFewReplicas {
         /// The count.
         replicas: u64,
@@ -66,16 +66,16 @@ pub enum GuaranteeError {
     #[error("a deduplication window needs bounded deduplication")]
     WindowWithoutBound,
     /// Coalescing would drop what reassembly waits for.
-    #[error("coalesce and reassemble contradict each other")]
+    #[error("`coalesce` backpressure cannot be combined with `reassemble` ordering")]
     CoalesceWithReassemble,
     /// Weaker than [`GuaranteeSet::CORE`], which every hop gives.
-    #[error("{dimension} is below what every hop gives")]
+    #[error("{dimension} is weaker than the core guarantee set")]
     BelowCore {
         /// The dimension.
         dimension: &'static str,
     },
     /// A level this build does not implement.
-    #[error("this build cannot honour {level}")]
+    #[error("unsupported guarantee: {level}")]
     NotImplemented {
         /// Dimension and level.
         level: &'static str,

@@ -76,7 +76,8 @@ pub(super) fn outside_a_reactor() -> Result<()> {
         return Ok(());
     }
     Err(Error::Runtime(
-        "a blocking call on a thread of a Tokio runtime, which it would stop: use the asynchronous endpoints here".into(),
+        "cannot make a blocking call on a Tokio runtime thread; use the async endpoints instead"
+            .into(),
     ))
 }
 
@@ -103,7 +104,7 @@ pub(super) fn park_until<T>(
 }
 
 fn timed_out(limit: Duration) -> Error {
-    let text = format!("nothing happened within {limit:?}");
+    let text = format!("timed out after {limit:?}");
     Error::Io(io::Error::new(io::ErrorKind::TimedOut, text))
 }
 

@@ -39,7 +39,7 @@ async fn serve(connection: &Connection, group: &Group, socket: &Socket, early: B
         .exec
         .timeout(limit, greet(connection, group, socket, early));
     match greeted.await {
-        None => return connection.late("no HELLO in time"),
+        None => return connection.late("timed out waiting for HELLO"),
         Some(Err(Broken::Violation(what))) => return connection.violation(&what),
         Some(Err(Broken::Gone)) => return group.end(Gone::Peer(None)),
         Some(Ok(())) => {}
@@ -51,7 +51,7 @@ async fn serve(connection: &Connection, group: &Group, socket: &Socket, early: B
         return group.end(Gone::Peer(None));
     }
     if !read_to_end(socket).await {
-        return connection.violation("bytes without end after HELLO");
+        return connection.violation("too much data after HELLO on the control connection");
     }
     group.let_the_last_ones_in().await;
     let finished = async {
@@ -128,7 +128,9 @@ async fn read_hello(socket: &Socket, early: Bytes, max: u64) -> Result<Bytes, Br
                     None => {}
                     Some(head) if head.kind == FrameKind::Hello => return Ok(head.header),
                     Some(_) => {
-                        return Err(violation(&"a control connection begins with HELLO"));
+                        return Err(violation(
+                            &"the control connection did not start with HELLO",
+                        ));
                     }
                 }
             }

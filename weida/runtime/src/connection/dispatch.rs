@@ -60,7 +60,7 @@ fn interpret(
             if arrival.on_a_socket {
                 connection.violation("HELLO outside the control connection");
             } else if connection.agreed().is_some() {
-                connection.violation("second HELLO");
+                connection.violation("duplicate HELLO");
             } else {
                 hello::received(connection, &theirs);
             }
@@ -116,13 +116,13 @@ fn subscribe(connection: &Connection, header: &SubscriptionHeader<'_>) -> Option
         // The peer is never answered, so only this side can see a path that is misspelled. Said once: how often is the
         // peer's choice. [weida S17-1]
         if connection.0.is_astray.swap(true, Ordering::Relaxed) {
-            tracing::debug!(path = ?header.endpoint, "another one where nothing is published");
+            tracing::debug!(path = ?header.endpoint, "subscription to a path without a publisher");
         } else {
             let peer = connection.peer().and_then(|peer| peer.key());
             tracing::info!(
                 path = ?header.endpoint,
                 peer = peer.map(tracing::field::display),
-                "a peer subscribed at a path where nothing is published: it gets nothing until something is"
+                "peer subscribed to a path without a publisher"
             );
         }
     }

@@ -107,7 +107,7 @@ pub(super) async fn greet(connection: Connection, begun: Option<Begun>) {
         .await
         .is_none()
     {
-        connection.late("no HELLO in time");
+        connection.late("timed out waiting for HELLO");
     }
     if let Some(reports) = connection.path_reports() {
         path_report::send(&connection, reports).await;
@@ -150,7 +150,7 @@ fn settle(connection: &Connection, agreed: Agreed) {
         let _: Result<(), _> = connection.0.flows.set(flows);
     }
     if connection.0.agreed.set(agreed).is_err() {
-        return connection.violation("second HELLO");
+        return connection.violation("duplicate HELLO");
     }
     if datagrams {
         connection

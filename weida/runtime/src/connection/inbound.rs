@@ -92,7 +92,7 @@ async fn deliver_the_rest(connection: &Connection, mut scope: Scope) {
     let cut = scope.finish_within(Duration::ZERO).await;
     if cut > 0 {
         shared.given_up.fetch_add(cut as u64, Ordering::Relaxed);
-        tracing::warn!(connection = %connection.id(), cut, "arrivals given up after the loss");
+        tracing::warn!(connection = %connection.id(), cut, "dropped unread messages of a lost connection");
     }
 }
 

@@ -52,7 +52,7 @@ impl Connection {
                 Err(error) if parked.is_empty() => return Err(error.into()),
                 Err(error) => {
                     let parked = parked.len();
-                    tracing::debug!(%error, parked, "parked fewer connections than asked for");
+                    tracing::debug!(%error, parked, "failed to open all spare connections");
                     break;
                 }
             }
@@ -71,7 +71,7 @@ impl Connection {
         if !meta.report.is_empty()
             && let Err(error) = Box::pin(self.make_way_for_copies()).await
         {
-            tracing::debug!(%error, "no report can come back on this socket");
+            tracing::debug!(%error, "failed to open a spare connection for reports");
         }
     }
 }
@@ -108,7 +108,7 @@ async fn park_again(group: &Group, mut parked: Option<Socket>) {
                 }
             }
             Err(error) => {
-                tracing::debug!(%error, "a parked connection was lost");
+                tracing::debug!(%error, "spare connection lost");
                 exec.sleep(wait).await;
                 wait = (wait * 2).min(LAST_WAIT);
             }

@@ -114,7 +114,7 @@ pub(super) fn arrived(connection: &Connection, recv: RecvHalf, first: Bytes) {
         return;
     };
     if reports.taken.swap(true, Ordering::Relaxed) {
-        connection.violation("second REPORT stream");
+        connection.violation("duplicate REPORT stream");
         return;
     }
     let read = read(connection.clone(), Arc::clone(reports), recv, first);

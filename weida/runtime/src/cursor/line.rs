@@ -154,7 +154,7 @@ impl ReportStream {
         tracing::debug!(
             connection = %connection.id(),
             report = self.report_id,
-            "nobody takes this report, quiet from here"
+            "peer is not reading the report; reporting stopped"
         );
         self.state = State::Quiet;
         self.unsent = BytesMut::new();

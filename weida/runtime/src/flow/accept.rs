@@ -51,7 +51,7 @@ pub(crate) fn arrived(
         };
         let ended = flows.ended(header.flow);
         if here.shared().exec.timeout(LATE_END, ended).await.is_none() {
-            return here.violation("FLOW with the id of a live flow");
+            return here.violation("FLOW reuses the id of an open flow");
         }
         if let Some(waiting) = take(&here, recv, &header, rest) {
             waiting.deliver().await;
@@ -70,7 +70,7 @@ fn take(
     let flows = connection.flows()?;
     let as_records = !matches!(connection.link(), Link::Quic(_));
     if !as_records && !rest.is_empty() {
-        connection.violation("bytes after a FLOW header");
+        connection.violation("unexpected data after a FLOW header");
         return None;
     }
     let served = connection.table().served(header.endpoint);
@@ -90,7 +90,7 @@ fn take(
     let ring = match flows.register(header.flow, reader, connection.shared().exec.now()) {
         Ok(ring) => ring,
         Err(NotTaken::Repeated) => {
-            connection.violation("FLOW with the id of a live flow");
+            connection.violation("FLOW reuses the id of an open flow");
             return None;
         }
         Err(NotTaken::Full) => {
@@ -208,7 +208,7 @@ async fn read_nothing(recv: &mut RecvHalf) -> Ended {
     loop {
         match recv.chunk(READ_BYTES).await {
             Ok(Some(bytes)) if bytes.is_empty() => {}
-            Ok(Some(_)) => return Ended::Broken("bytes after a FLOW header"),
+            Ok(Some(_)) => return Ended::Broken("unexpected data after a FLOW header"),
             Ok(None) | Err(_) => return Ended::There,
         }
     }
@@ -229,7 +229,7 @@ async fn read_records(recv: &mut RecvHalf, first: &[u8], ring: &Ring) -> Ended {
         }
         match recv.chunk(READ_BYTES).await {
             Ok(Some(bytes)) => records.feed(&bytes),
-            Ok(None) if records.is_cut() => return Ended::Broken("a datagram record is cut"),
+            Ok(None) if records.is_cut() => return Ended::Broken("truncated datagram record"),
             Ok(None) | Err(_) => return Ended::There,
         }
         batch += 1;

@@ -65,7 +65,7 @@ impl FilesWatch {
             (false, false) => bootstrap(&dir, options.names)?,
             (true, false) | (false, true) => {
                 return Err(Error::Tls(format!(
-                    "{} holds one of {CERT_FILE} and {KEY_FILE}, not both",
+                    "{} contains only one of {CERT_FILE} and {KEY_FILE}; both are required",
                     dir.display()
                 )));
             }
@@ -174,7 +174,7 @@ fn bootstrap(dir: &Path, names: Vec<String>) -> Result<()> {
 #[cfg(not(feature = "generate"))]
 fn bootstrap(dir: &Path, _names: Vec<String>) -> Result<()> {
     Err(Error::Tls(format!(
-        "{} holds neither {CERT_FILE} nor {KEY_FILE}",
+        "{} contains neither {CERT_FILE} nor {KEY_FILE}",
         dir.display()
     )))
 }

@@ -14,8 +14,8 @@ pub(super) fn self_signed(names: Vec<String>) -> Result<Identity> {
     let failed = |what: &str, error: rcgen::Error| Error::Tls(format!("{what}: {error}"));
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
         .map_err(|error| failed("cannot generate a key", error))?;
-    let mut params = CertificateParams::new(names)
-        .map_err(|error| failed("unusable certificate name", error))?;
+    let mut params =
+        CertificateParams::new(names).map_err(|error| failed("invalid certificate name", error))?;
     params.not_before = date_time_ymd(1975, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
     let mut subject = DistinguishedName::new();

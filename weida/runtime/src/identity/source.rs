@@ -147,7 +147,7 @@ impl IdentitySource {
     pub fn update(&self, identity: Identity) -> Result<()> {
         if !matches!(self.inner.origin, Origin::External) {
             return Err(Error::Tls(
-                "only an external identity source takes updates".into(),
+                "only an external identity source can be updated".into(),
             ));
         }
         match identity.load() {

@@ -301,7 +301,7 @@ impl BindingInner {
             Some((place, shaking))
         });
         let Some((place, shaking)) = admitted else {
-            tracing::debug!(binding = %self.local_addr, "dial refused at a cap");
+            tracing::debug!(binding = %self.local_addr, "connection refused: connection or handshake limit reached");
             self.counts.refused();
             incoming.refuse();
             return None;
@@ -375,7 +375,7 @@ async fn serve(binding: Arc<BindingInner>, incoming: Incoming, place: Place, sha
             let max = shared.config.max_connections_per_peer;
             let Some(held) = binding.places.admit_peer(key, max) else {
                 binding.counts.refused();
-                let reason = format!("more than {max} connections of one peer");
+                let reason = format!("more than {max} connections from one peer");
                 quic.close(halves::varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
                 return;
             };

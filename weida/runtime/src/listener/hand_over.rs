@@ -60,7 +60,7 @@ impl Binding {
         assert!(socket.hold(), "the binding is closed");
         let held = Held(socket);
         let connections = binding.connections();
-        let reason = b"a successor takes over";
+        let reason = b"server restarting";
         binding.close_with(halves::varint(codes::RESTARTING), reason);
         let closed = async {
             for connection in &connections {
@@ -97,7 +97,7 @@ impl Binding {
     /// Dropping the future leaves the rest unsent.
     pub async fn take_over(&self, held: &[u8]) -> Result<usize> {
         let Some(socket) = self.inner().socket().os() else {
-            let what = "a simulated network has no hand-over";
+            let what = "a simulated network does not support handoff";
             return Err(Error::Io(io::Error::new(io::ErrorKind::InvalidInput, what)));
         };
         let datagrams = handoff::decode(held, self.local_addr())?;

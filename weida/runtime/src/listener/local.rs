@@ -36,7 +36,7 @@ impl LocalBinding {
         InprocAddr::parse(&format!("weida+inproc://{bus}/"))
             .ok()
             .filter(|addr| addr.bus == bus)
-            .ok_or_else(|| Error::InvalidAddress(format!("bad bus name: {bus:?}")))?;
+            .ok_or_else(|| Error::InvalidAddress(format!("invalid bus name: {bus:?}")))?;
         let inner = Arc::new(BusInner {
             shared: Arc::clone(shared),
             table: Arc::clone(table),

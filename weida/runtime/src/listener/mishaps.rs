@@ -29,7 +29,7 @@ impl Mishaps {
             return None;
         }
         if !std::mem::replace(&mut self.warned, true) {
-            tracing::warn!(%error, "cannot accept; trying again after rests");
+            tracing::warn!(%error, "failed to accept a connection; retrying with backoff");
         }
         Some(REST)
     }

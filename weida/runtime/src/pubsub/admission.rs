@@ -93,7 +93,10 @@ impl Hook {
             Ok(true) => Verdict::Record,
             Ok(false) => no,
             Err(_) => {
-                tracing::error!(path = request.path, "admission panicked, which is a no");
+                tracing::error!(
+                    path = request.path,
+                    "admission callback panicked; request denied"
+                );
                 no
             }
         }

@@ -124,7 +124,7 @@ impl Segment {
             return Err(Error::LimitExceeded(None));
         }
         if self.finished & 1 << layer != 0 {
-            return Err(Error::Runtime("the layer is finished".into()));
+            return Err(Error::Runtime("the layer is already finished".into()));
         }
         let head = self.head(layer)?;
         let taken = self

@@ -157,7 +157,7 @@ async fn redial(
                 error => (End::Lost(cause.clone()), GiveUp::Failed(error.to_string())),
             },
             Err(Redial::Dial(DialError::Again(error))) => {
-                tracing::debug!(url = %slot.url, %error, "redial failed");
+                tracing::debug!(url = %slot.url, %error, "reconnect failed");
                 continue;
             }
         };

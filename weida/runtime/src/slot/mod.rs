@@ -123,7 +123,7 @@ impl End {
             Self::Lost(cause) => Error::ConnectionLost(cause.clone()),
             Self::Limit(reason) => Error::LimitExceeded(Some(reason.clone())),
             Self::PeerChanged(Some(presented)) => Error::Untrusted(*presented),
-            Self::PeerChanged(None) => Error::Tls("the address answered without a key".into()),
+            Self::PeerChanged(None) => Error::Tls("the peer presented no key".into()),
         }
     }
 }
@@ -436,7 +436,7 @@ impl Set {
     fn gave_up(&self, slot: &Slot, end: End, why: GiveUp) {
         *slot.lock() = State::GaveUp(end);
         self.changed();
-        tracing::info!(url = %slot.url, ?why, "address given up");
+        tracing::info!(url = %slot.url, ?why, "stopped reconnecting");
         self.events.emit(PeerEvent::GaveUp {
             url: Arc::clone(&slot.url),
             why,

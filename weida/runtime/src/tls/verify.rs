@@ -38,7 +38,7 @@ impl JudgeServer {
         let Snapshot { trust, .. } = dial.tls.trust.snapshot();
         if dial.named.is_none() && trust.is_empty() {
             return Err(Error::Tls(
-                "nothing is trusted and the address names no fingerprint".into(),
+                "no trusted key or CA is configured and the address has no fingerprint".into(),
             ));
         }
         // A named key overrides the anchors, so they need not even load.
@@ -171,7 +171,8 @@ impl JudgeClients {
                 let snapshot = source.snapshot();
                 if snapshot.trust.is_empty() {
                     return Err(Error::Tls(
-                        "clients are required but the client trust is empty".into(),
+                        "client certificates are required, but no client key or CA is trusted"
+                            .into(),
                     ));
                 }
                 Some(Arc::new(ReadyTrust::load(&snapshot)?))
@@ -247,9 +248,9 @@ impl ClientCertVerifier for JudgeClients {
             ClientTrust::Trusted(source) => source,
         };
         let trust = self.ready(source).map_err(|error| {
-            tracing::warn!(%error, "client trust cannot be loaded, refusing clients");
+            tracing::warn!(%error, "failed to load trusted client keys and CAs; refusing clients");
             // No verdict on this one: it may come again.
-            rustls::Error::General("client trust cannot be loaded".into())
+            rustls::Error::General("failed to load trusted client keys and CAs".into())
         })?;
         if trust.pins.contains(&presented) {
             return Ok(ClientCertVerified::assertion());
@@ -324,10 +325,12 @@ fn load_anchors(anchors: &[Pem]) -> Result<Arc<RootCertStore>> {
             let cert = cert.map_err(|_| Error::Tls("trust anchor is not valid PEM".into()))?;
             roots
                 .add(cert)
-                .map_err(|error| Error::Tls(format!("unusable trust anchor: {error}")))?;
+                .map_err(|error| Error::Tls(format!("invalid trust anchor: {error}")))?;
         }
         if roots.len() == before {
-            return Err(Error::Tls("no certificate in a trust anchor's PEM".into()));
+            return Err(Error::Tls(
+                "no certificate found in the trust anchor PEM".into(),
+            ));
         }
     }
     Ok(Arc::new(roots))

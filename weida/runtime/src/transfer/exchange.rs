@@ -64,7 +64,7 @@ impl IncomingRequest {
     pub fn body(&mut self) -> &mut IncomingTransfer {
         match &mut self.body {
             Body::Attached(body) => body,
-            Body::Taken(_) => panic!("the body was taken"),
+            Body::Taken(_) => panic!("the request body was already taken"),
         }
     }
 
@@ -79,7 +79,7 @@ impl IncomingRequest {
         let meta = Box::new(self.meta().clone());
         match std::mem::replace(&mut self.body, Body::Taken(meta)) {
             Body::Attached(body) => body,
-            Body::Taken(_) => panic!("the body was taken"),
+            Body::Taken(_) => panic!("the request body was already taken"),
         }
     }
 

@@ -66,7 +66,7 @@ impl fmt::Display for TransferFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.error.fmt(f)?;
         if self.is_shutdown() {
-            f.write_str(": it is shutting down")?;
+            f.write_str(": the peer is shutting down")?;
         }
         Ok(())
     }

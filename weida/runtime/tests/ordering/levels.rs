@@ -26,7 +26,7 @@ async fn refused(set: GuaranteeSet, level: &str) {
         let Error::Negotiation(text) = error else {
             panic!("{error}");
         };
-        assert_eq!(text, format!("this build cannot honour {level}"));
+        assert_eq!(text, format!("unsupported guarantee: {level}"));
     }
     let nobody = tokio::time::timeout(Duration::from_millis(50), silent.endpoint.accept());
     assert!(nobody.await.is_err(), "something was sent");

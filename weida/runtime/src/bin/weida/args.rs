@@ -1,4 +1,4 @@
-//! Arguments of the `weida` command, as typed; what they mean is decided by the command that takes them.
+//! Command-line arguments of `weida`. The doc comments are the `--help` text.
 
 use std::path::PathBuf;
 
@@ -7,24 +7,38 @@ use weida::{Acknowledgement, CursorLevel};
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_protocol::caps::MAX_CONTENT_TYPE_BYTES;
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 anything else (an unknown outcome included), 2 usage, 3 rejected, 4 unknown \
-endpoint, 5 no reply, 6 untrusted key (the presented one is printed), 7 connection lost or never established.";
+const AFTER_HELP: &str = "\
+Addresses:
+  weida://sha256:HEX@HOST[:PORT]/path  QUIC; HEX is the server's fingerprint; default port 7443
+  weida://HOST[:PORT]/path             QUIC; requires --ca
+  weida+unix://SOCKET/path             Unix socket; write each / in SOCKET as %2F
 
-const SEND_EXIT_CODES: &str = "Exit codes: 0 the peer's transport holds it, 1 anything else (an unknown outcome included), 2 usage, \
-3 rejected, 4 unknown endpoint, 6 untrusted key (the presented one is printed), 7 connection lost or never established.
+Exit codes:
+  0  success
+  1  other error, or the outcome is unknown
+  2  usage error
+  3  rejected by the peer
+  4  no endpoint at the path
+  5  no reply
+  6  untrusted server key (its fingerprint is printed)
+  7  connection failed or lost";
 
-A payload that fits the peer's window can get its receipt before the refusal is on the way: 0 then says nothing about the path. \
-`weida request` is always answered.";
+const SERVE_EXAMPLE: &str = "\
+Example:
+  weida serve --echo weida://127.0.0.1:7443/echo  # prints the address to connect to
+  echo hello | weida request ADDRESS";
 
-/// Messaging over QUIC from a shell.
+/// Send, receive and benchmark weida messages over QUIC or a Unix socket.
+///
+/// Payloads go to stdout. Topics, status and errors go to stderr.
 #[derive(Debug, Parser)]
 #[command(
     name = "weida",
     version,
-    after_help = EXIT_CODES
+    after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
-    /// More diagnostics on stderr; twice for all of them.
+    /// Log debug messages to stderr; repeat for trace messages.
     #[arg(short, long, action = clap::ArgAction::Count, global = true)]
     pub(crate) verbose: u8,
     #[command(subcommand)]
@@ -33,54 +47,67 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Send one payload and wait until the peer's transport holds it.
-    #[command(after_help = SEND_EXIT_CODES)]
+    /// Send one message to a puller.
+    ///
+    /// Waits for the transport receipt, which means that the peer's transport received every byte.
+    /// The receipt for a small message can arrive before the peer rejects it, so exit code 0 does
+    /// not prove that the path exists or that the message was accepted. Use `--wait` or
+    /// `weida request` if you need a confirmation from the application.
+    #[command(after_help = AFTER_HELP)]
     Send(SendArgs),
-    /// Send one request and stream the reply to stdout.
-    #[command(after_help = EXIT_CODES)]
+    /// Send one request and write the reply to stdout.
+    #[command(after_help = AFTER_HELP)]
     Request(RequestArgs),
-    /// Subscribe and print what arrives: payloads on stdout, topics on stderr.
-    #[command(after_help = EXIT_CODES)]
+    /// Subscribe to a publisher and print its messages.
+    ///
+    /// Payloads go to stdout and topics to stderr.
+    #[command(after_help = AFTER_HELP)]
     Sub(SubArgs),
-    /// Join topics of a radio and print the newest of each: payloads on stdout, topics and numbers on stderr.
-    #[command(after_help = EXIT_CODES)]
+    /// Receive the latest message of each topic from a radio (lossy publisher).
+    ///
+    /// Payloads go to stdout; topics and segment numbers go to stderr.
+    #[command(after_help = AFTER_HELP)]
     Dish(DishArgs),
-    /// Talk to the bound end of a pair: lines of stdin are sent, what arrives is printed.
-    #[command(after_help = EXIT_CODES)]
+    /// Connect to a PAIR peer, send lines from stdin and print received messages.
+    #[command(after_help = AFTER_HELP)]
     Pair(PairArgs),
-    /// Ask several respondents one question and print the answers that come in time.
-    #[command(after_help = EXIT_CODES)]
+    /// Send one request to several respondents and print the replies until a deadline.
+    #[command(after_help = AFTER_HELP)]
     Survey(SurveyArgs),
-    /// Measure round trips: one small request after the other, to any replier (`weida serve --echo`).
-    #[command(after_help = EXIT_CODES)]
+    /// Measure the round-trip time to a replier such as `weida serve --echo`.
+    #[command(after_help = AFTER_HELP)]
     Ping(PingArgs),
-    /// Measure throughput and latency of a link, against `weida serve --echo` or `weida serve --sink --discard`.
-    #[command(after_help = EXIT_CODES)]
+    /// Measure throughput and latency.
+    ///
+    /// Run `weida serve --echo` on the other side for requests, or `weida serve --sink --discard`
+    /// for pushes and streams.
+    #[command(after_help = AFTER_HELP)]
     Bench(BenchArgs),
-    /// Serve a path: echo requests, print pushed payloads, publish lines of stdin or send them as segments, answer surveys,
-    /// or be an end of a pair or a member of a bus.
+    /// Listen on an address and serve one endpoint.
+    ///
+    /// Prints the address that clients connect to as the first line of stdout.
+    #[command(after_help = SERVE_EXAMPLE)]
     Serve(ServeArgs),
-    /// Print a completion script.
+    /// Print a shell completion script.
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
 }
 
-/// How a client dials.
+/// Options shared by all client commands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DialArgs {
-    /// Trust servers whose chain reaches a certificate of this PEM file and names the dialled host. Without it the
-    /// address must carry the server's fingerprint.
+    /// CA certificates for verifying the server. Required if the address has no fingerprint.
     #[arg(long, value_name = "PEM")]
     pub(crate) ca: Option<PathBuf>,
-    /// Present the certificate and key of this PEM file; created (mode 0600) when it does not exist.
+    /// Client certificate and private key. The file is created (mode 0600) if it does not exist.
     #[arg(long, value_name = "PEM")]
     pub(crate) identity: Option<PathBuf>,
-    /// Give up dialling after this many seconds.
+    /// Connection timeout in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) connect_timeout: u64,
-    /// One JSON object per result: on stdout for `sub`, `ping` and `bench`, on stderr for the others.
+    /// Print results as JSON lines: to stdout for `sub`, `ping` and `bench`, otherwise to stderr.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -89,22 +116,21 @@ pub(crate) struct DialArgs {
 pub(crate) struct SendArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Wait until the other side reports this of the whole payload too. A gateway does so for what its destination took.
+    /// Also wait for the receiving application, such as a gateway, to acknowledge at this level.
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub(crate) wait: Option<Level>,
-    /// With `--wait`: give up after this many seconds (exit code 1; it may be taken all the same).
+    /// Timeout for `--wait` in seconds. Exits with 1; the message may still be delivered.
     #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) wait_timeout: u64,
-    /// Topic that travels with the payload.
+    /// Topic of the message.
     #[arg(long, value_parser = topic)]
     pub(crate) topic: Option<String>,
-    /// Content type that travels with the payload.
+    /// Content type of the message.
     #[arg(long, value_name = "TYPE", value_parser = content_type)]
     pub(crate) content_type: Option<String>,
-    /// Address of the puller: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the puller.
     pub(crate) url: String,
-    /// File to send; stdin without it or as `-`.
+    /// File to send. Reads stdin if omitted or `-`.
     pub(crate) file: Option<PathBuf>,
 }
 
@@ -112,16 +138,15 @@ pub(crate) struct SendArgs {
 pub(crate) struct RequestArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Topic that travels with the request.
+    /// Topic of the request.
     #[arg(long, value_parser = topic)]
     pub(crate) topic: Option<String>,
-    /// Content type that travels with the request.
+    /// Content type of the request.
     #[arg(long, value_name = "TYPE", value_parser = content_type)]
     pub(crate) content_type: Option<String>,
-    /// Address of the replier: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the replier.
     pub(crate) url: String,
-    /// File to send; stdin without it or as `-`.
+    /// File to send. Reads stdin if omitted or `-`.
     pub(crate) file: Option<PathBuf>,
 }
 
@@ -129,33 +154,35 @@ pub(crate) struct RequestArgs {
 pub(crate) struct SubArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Filter: `.`-separated segments, `*` for one of them, a last `#` for the rest. Everything without it.
+    /// Topic filter, such as `plant.*.temp`: `*` matches one segment and a final `#` matches the
+    /// rest. Matches all topics by default.
     #[arg(long, default_value = "")]
     pub(crate) filter: String,
-    /// Stop after this many messages.
+    /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
-    /// What separates payloads on stdout.
+    /// How payloads are delimited on stdout.
     #[arg(long, value_enum, default_value_t = Framing::Line)]
     pub(crate) framing: Framing,
-    /// Largest payload that `--framing length` and `--json` hold in memory; a larger one is skipped and reported.
+    /// Maximum payload size for `--framing length` and `--json`. Larger messages are skipped with
+    /// a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
-    /// Address of the publisher: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the publisher.
     pub(crate) url: String,
 }
 
-/// What is printed, and how long.
+/// Output options of the commands that print messages.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PrintArgs {
-    /// Stop after this many messages.
+    /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
-    /// What separates payloads on stdout.
+    /// How payloads are delimited on stdout.
     #[arg(long, value_enum, default_value_t = Framing::Line)]
     pub(crate) framing: Framing,
-    /// Largest payload that `--framing length` holds in memory; a larger one is skipped and reported.
+    /// Maximum size of a buffered payload (always for `dish`, otherwise with `--framing length`).
+    /// Larger messages are skipped with a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
 }
@@ -164,19 +191,19 @@ pub(crate) struct PrintArgs {
 pub(crate) struct DishArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Filter: `.`-separated segments, `*` for one of them, a last `#` for the rest. Everything without it.
+    /// Topic filter, such as `plant.*.temp`: `*` matches one segment and a final `#` matches the
+    /// rest. Matches all topics by default.
     #[arg(long, default_value = "")]
     pub(crate) filter: String,
-    /// Of no use once it is this many milliseconds old.
+    /// Ask the radio to drop messages older than this many milliseconds.
     #[arg(long, value_name = "MS")]
     pub(crate) max_age: Option<u64>,
-    /// The highest layer wanted, 0 to 15. Every layer without it.
+    /// Highest layer to receive, 0 to 15. Receives all layers by default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=15))]
     pub(crate) max_layer: Option<u8>,
     #[command(flatten)]
     pub(crate) print: PrintArgs,
-    /// Address of the radio: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the radio.
     pub(crate) url: String,
 }
 
@@ -186,8 +213,7 @@ pub(crate) struct PairArgs {
     pub(crate) dial: DialArgs,
     #[command(flatten)]
     pub(crate) print: PrintArgs,
-    /// Address of the bound end: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the listening peer.
     pub(crate) url: String,
 }
 
@@ -195,16 +221,16 @@ pub(crate) struct PairArgs {
 pub(crate) struct SurveyArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Wait this many milliseconds for answers.
+    /// How long to wait for replies, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     pub(crate) deadline: u64,
-    /// Read the question from this file; stdin without it or as `-`.
+    /// File to send as the request. Reads stdin if omitted or `-`.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
-    /// What separates answers on stdout.
+    /// How replies are delimited on stdout.
     #[arg(long, value_enum, default_value_t = Framing::Line)]
     pub(crate) framing: Framing,
-    /// Largest answer; a larger one is reported and not printed.
+    /// Maximum reply size. Larger replies are skipped with a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
     /// Addresses of the respondents.
@@ -216,20 +242,19 @@ pub(crate) struct SurveyArgs {
 pub(crate) struct PingArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Stop after this many round trips. Without it, Ctrl-C does.
+    /// Exit after this many requests. Runs until Ctrl-C by default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
-    /// Seconds from the beginning of one to the beginning of the next; 0 for one right after the other.
+    /// Seconds between the starts of two requests; 0 sends them back to back.
     #[arg(long, value_name = "S", default_value_t = 1.0, value_parser = interval)]
     pub(crate) interval: f64,
-    /// Bytes of each request.
+    /// Request size in bytes.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = size)]
     pub(crate) size: usize,
-    /// Give a round trip up after this many seconds.
+    /// Timeout per request in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout: u64,
-    /// Address of a replier: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the replier.
     pub(crate) url: String,
 }
 
@@ -237,23 +262,22 @@ pub(crate) struct PingArgs {
 pub(crate) struct BenchArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// What is measured: requests and their replies, pushed messages, or the bytes of endless transfers.
+    /// Messaging pattern to measure.
     #[arg(long, value_enum, default_value_t = BenchPattern::Request)]
     pub(crate) pattern: BenchPattern,
-    /// Bytes of each message, or of each write of a stream. 64, or 262144 for streams.
+    /// Size of each message or stream write in bytes (default: 64, or 262144 for streams).
     #[arg(long, value_name = "N", value_parser = size)]
     pub(crate) size: Option<usize>,
-    /// Requests, pushes or streams at once. 16, or 1 for streams.
+    /// Number of concurrent requests, pushes or streams (default: 16, or 1 for streams).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) in_flight: Option<u16>,
-    /// How long to measure.
+    /// Duration of the benchmark in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) seconds: u64,
-    /// Give one operation up after this many seconds.
+    /// Timeout per operation in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout: u64,
-    /// Address of a replier or a puller: `weida://sha256:HEX@HOST[:PORT]/path`, port 7443 without one; or
-    /// `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address of the replier or puller.
     pub(crate) url: String,
 }
 
@@ -280,11 +304,11 @@ impl BenchArgs {
 /// What a benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BenchPattern {
-    /// Requests, each waited for.
+    /// Requests and their replies.
     Request,
-    /// Pushed messages, receipts not waited for but for a sample.
+    /// One-way messages; latency is sampled from transport receipts.
     Push,
-    /// One-way transfers that do not end.
+    /// Continuous one-way byte streams.
     Stream,
 }
 
@@ -316,14 +340,14 @@ impl BenchPattern {
     }
 }
 
-/// What a sender can wait for.
+/// Acknowledgement levels for `send --wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Level {
-    /// Somebody took responsibility for it.
+    /// The receiver has taken responsibility for the message.
     Accepted,
-    /// It is written down.
+    /// The receiver has persisted the message.
     Stored,
-    /// Whoever it is for is done with it.
+    /// The consumer has finished processing the message.
     Processed,
 }
 
@@ -348,14 +372,14 @@ impl From<Level> for CursorLevel {
     }
 }
 
-/// What separates payloads on stdout.
+/// How payloads are delimited on stdout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Framing {
-    /// A line feed after each.
+    /// A newline after each payload.
     Line,
-    /// Nothing.
+    /// No delimiter.
     Raw,
-    /// A NUL byte after each.
+    /// A NUL byte after each payload.
     Nul,
     /// The length before each, four bytes, big endian.
     Length,
@@ -364,46 +388,48 @@ pub(crate) enum Framing {
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("role").required(true).args(["echo", "sink", "publish", "radio", "survey", "pair", "bus"]))]
 pub(crate) struct ServeArgs {
-    /// Answer each request with its own body.
+    /// Reply to each request with its payload.
     #[arg(long)]
     pub(crate) echo: bool,
-    /// Print pushed payloads, a line feed after each.
+    /// Print each pushed message, followed by a newline.
     #[arg(long)]
     pub(crate) sink: bool,
-    /// With `--sink`: count payloads instead of printing them, for `weida bench`.
+    /// With `--sink`: count messages instead of printing them, for `weida bench`.
     #[arg(long)]
     pub(crate) discard: bool,
-    /// Publish lines of stdin: `topic body`, or a body alone on the empty topic.
+    /// Publish each line of stdin as `TOPIC PAYLOAD`. A line without a space has an empty topic.
     #[arg(long = "pub")]
     pub(crate) publish: bool,
-    /// Send lines of stdin as segments, each the newest of its topic: `topic body`, or a body alone on the empty topic.
+    /// Like `--pub`, but for `weida dish`: each message replaces the previous one on its topic.
     #[arg(long)]
     pub(crate) radio: bool,
-    /// Answer each survey question with what stdin holds, and print the questions.
+    /// Print each survey request and reply with the contents of stdin.
     #[arg(long)]
     pub(crate) survey: bool,
-    /// Be the bound end of a pair: print what its one peer sends, and send it lines of stdin.
+    /// Accept one PAIR peer, print its messages and send it lines from stdin.
     #[arg(long)]
     pub(crate) pair: bool,
-    /// Be a member of a bus: print what other members send, and send lines of stdin to those joined.
+    /// Run a bus member: print received messages and send lines from stdin to the `--join` members.
     #[arg(long)]
     pub(crate) bus: bool,
-    /// With `--bus`: join the member at this address, and wait for it if it is not there yet. Once for each other member.
+    /// With `--bus`: connect to this member, retrying until it is up. Repeat for each member.
     #[arg(long, value_name = "URL")]
     pub(crate) join: Vec<String>,
-    /// With `--pub` or `--radio`: read stdin only once this many subscribers or dishes are there.
+    /// With `--pub` or `--radio`: wait for this many subscribers before reading stdin.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) wait_subscribers: usize,
-    /// Load the key from this PEM file, or create it (mode 0600), so that the address is the same next time.
+    /// Server certificate and private key. The file is created (mode 0600) if it does not exist.
+    /// Without this option, the fingerprint changes on every start.
     #[arg(long, value_name = "PEM")]
     pub(crate) identity: Option<PathBuf>,
-    /// Write the certificate to this file.
+    /// Write the server certificate to this file, for use with a client's `--ca`.
     #[arg(long, value_name = "PEM")]
     pub(crate) cert_out: Option<PathBuf>,
     /// Print the address as a JSON object.
     #[arg(long)]
     pub(crate) json: bool,
-    /// `weida://IP:PORT/path`, port 0 lets the system choose; or `weida+unix://SOCKET/path`, with %2F for each / of SOCKET.
+    /// Address to listen on: `weida://IP:PORT/path` (port 0 picks a free port) or
+    /// `weida+unix://SOCKET/path` (write each / in SOCKET as %2F).
     pub(crate) url: String,
 }
 
@@ -412,9 +438,11 @@ const MAX_MEASURED_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bytes of a body that is held in memory.
 fn size(text: &str) -> Result<usize, String> {
-    let bytes: usize = text.parse().map_err(|_| "not a number".to_owned())?;
+    let bytes: usize = text
+        .parse()
+        .map_err(|_| "expected a number of bytes".to_owned())?;
     if bytes > MAX_MEASURED_BYTES {
-        return Err(format!("at most {MAX_MEASURED_BYTES} bytes"));
+        return Err(format!("the maximum is {MAX_MEASURED_BYTES} bytes"));
     }
     Ok(bytes)
 }
@@ -423,7 +451,7 @@ fn size(text: &str) -> Result<usize, String> {
 fn interval(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("seconds from 0 to 86400".to_owned()),
+        _ => Err("expected a number of seconds from 0 to 86400".to_owned()),
     }
 }
 
@@ -439,7 +467,7 @@ fn content_type(text: &str) -> Result<String, String> {
 
 fn within(text: &str, max: usize) -> Result<String, String> {
     if text.len() > max {
-        return Err(format!("{} bytes; at most {max} travel", text.len()));
+        return Err(format!("{} bytes; at most {max} are allowed", text.len()));
     }
     Ok(text.to_owned())
 }

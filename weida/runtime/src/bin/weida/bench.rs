@@ -209,7 +209,7 @@ impl Told {
             text += &format!("errors: {}\n", self.total.errors);
         }
         if self.unconfirmed > 0 {
-            text += &format!("{} without a receipt\n", self.unconfirmed);
+            text += &format!("{} unconfirmed (no transport receipt)\n", self.unconfirmed);
         }
         text
     }

@@ -138,7 +138,7 @@ async fn moving<T>(
         Ok(result) => result,
         Err(_) => Err(std::io::Error::new(
             std::io::ErrorKind::TimedOut,
-            format!("nothing moved for {} s", stall.as_secs()),
+            format!("transfer stalled for {} s", stall.as_secs()),
         )),
     }
 }

@@ -43,8 +43,9 @@ pub(crate) async fn dial(
 pub(crate) fn must_name_a_key(url: &str) -> Result<(), Failure> {
     if !url.contains('@') && url.starts_with("weida://") {
         return Err(Failure::usage(format!(
-            "{}: nothing says which key to trust: put the server's fingerprint before the host (weida://sha256:HEX@HOST/path, the \
-             server prints it) or name an anchor with --ca PEM",
+            "{}: cannot verify the server: add its fingerprint to the address \
+             (weida://sha256:HEX@HOST/path, as printed by the server) or pass a CA certificate \
+             with --ca PEM",
             Escaped(url)
         )));
     }
@@ -62,7 +63,7 @@ pub(crate) async fn finish(runtime: Runtime) {
     if drained.outstanding > 0 {
         tracing::warn!(
             outstanding = drained.outstanding,
-            "transfers had not reached the peer's transport"
+            "exiting with unconfirmed messages"
         );
     }
 }
@@ -77,7 +78,7 @@ pub(crate) fn terms(dial: &DialArgs) -> Result<ClientTls, Failure> {
             let mut anchors = CertificateDer::pem_slice_iter(&pem);
             if !matches!(anchors.next(), Some(Ok(_))) {
                 let path = path.display();
-                return Err(Failure::usage(format!("{path} holds no certificate")));
+                return Err(Failure::usage(format!("{path} contains no certificate")));
             }
             Trust::anchor(pem)
         }
@@ -103,7 +104,10 @@ fn load(path: &Path) -> Result<Identity, Failure> {
     only_ours(path)?;
     let identity = Identity::from_pem_file(path);
     identity.fingerprint().map_err(|error| {
-        Failure::usage(format!("{} is no usable identity: {error}", path.display()))
+        Failure::usage(format!(
+            "{} is not a valid identity file: {error}",
+            path.display()
+        ))
     })?;
     Ok(identity)
 }
@@ -115,7 +119,8 @@ fn only_ours(path: &Path) -> Result<(), Failure> {
     if mode & 0o077 != 0 {
         let path = path.display();
         return Err(Failure::usage(format!(
-            "{path} holds a private key and has mode {mode:04o}, so others can use it; chmod 600 {path}"
+            "private key {path} is accessible to other users (mode {mode:04o}); run chmod 600 \
+             {path}"
         )));
     }
     Ok(())

@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), Failure> {
         let received = tokio::select! {
             biased;
             () = &mut stop => break,
-            ended = watch(&mut events, &args.url, "what is sent until the redial is missed") => return Err(ended),
+            ended = watch(&mut events, &args.url, "reconnecting; messages sent in the meantime will be missed") => return Err(ended),
             received = dish.recv() => received.map_err(failed)?,
         };
         tokio::select! {
@@ -50,7 +50,7 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), Failure> {
     }
     let (stale, overflow) = (dish.stale(), dish.overflow());
     if stale + overflow > 0 {
-        tell!("missed: {stale} came late, {overflow} found no room");
+        tell!("missed: {stale} stale, {overflow} dropped on buffer overflow");
     }
     drop(dish);
     client::finish(runtime).await;
@@ -87,7 +87,7 @@ async fn print(
                     return Ok(false);
                 }
                 Err(error) => {
-                    tell!("lost: {name} ended early: {error}");
+                    tell!("lost: {name} is incomplete: {error}");
                     return Ok(false);
                 }
             }

@@ -58,7 +58,7 @@ impl Failure {
     /// Nobody answered the dial.
     pub(crate) fn silent(url: &str, seconds: u64) -> Self {
         let hint = if url.starts_with("weida://") {
-            "; is it serving there, and is UDP let through?"
+            "; check that the server is running and that no firewall blocks UDP"
         } else {
             ""
         };
@@ -81,7 +81,8 @@ impl Failure {
         Self {
             code: 1,
             message: format!(
-                "{}: the peer's transport holds it, but it is not known to be {level}: {why}",
+                "{}: the peer's transport received the message, but it was not confirmed as \
+                 {level}: {why}",
                 Escaped(url)
             ),
         }
@@ -100,13 +101,13 @@ impl Failure {
         let changed = matches!(why, GiveUp::PeerChanged { .. });
         let why = why.to_string();
         let remedy = if changed {
-            "\nthe server has a new key: if you expected that, put the new fingerprint into the address"
+            "\nthe server has a new key; if this is expected, update the fingerprint in the address"
         } else {
             ""
         };
         Self {
             code: if changed { 6 } else { 7 },
-            message: format!("{}: gave up: {}{remedy}", Escaped(url), Escaped(&why)),
+            message: format!("{}: disconnected: {}{remedy}", Escaped(url), Escaped(&why)),
         }
     }
 
@@ -148,27 +149,31 @@ impl fmt::Display for Told<'_> {
         match self.0 {
             Error::Untrusted(presented) => write!(
                 f,
-                "\nthe server presented {presented}; if that is the one you mean, put it before an '@' in the address"
+                "\nthe server presented {presented}; to trust this key, put it before the '@' in \
+                 the address"
             ),
             Error::Indeterminate => write!(
                 f,
-                "\nthe connection was lost before the peer answered: it may or may not have happened"
+                "\nthe peer may or may not have received the message; sending it again can \
+                 create a duplicate"
             ),
             Error::UnknownEndpoint => write!(
                 f,
-                "\nthe connection is good, the path is not: check its spelling (a gateway also says this when no client listens behind it)"
+                "\ncheck the path in the address (a gateway also returns this error when the \
+                 route's destination has no consumer)"
             ),
             Error::InvalidEndpointPath => write!(
                 f,
-                "\na path starts with '/', has at most {MAX_PATH_BYTES} bytes and no control character"
+                "\na path must start with '/' and have at most {MAX_PATH_BYTES} bytes and no \
+                 control characters"
             ),
             Error::Tls(_) => write!(
                 f,
-                "\na server that asks for a client's key gets one with --identity FILE"
+                "\nif the server requires a client certificate, pass --identity FILE"
             ),
             Error::Unsupported => write!(
                 f,
-                "\nthe path is served by another pattern (send meets a puller, request a replier, sub a publisher)"
+                "\nuse `send` for a puller, `request` for a replier and `sub` for a publisher"
             ),
             _ => Ok(()),
         }

@@ -102,7 +102,7 @@ async fn print(transfer: &mut IncomingTransfer, args: &PrintArgs) -> Result<bool
                 .get_ref()
                 .is_some_and(|inner| inner.is::<weida::Error>()) =>
         {
-            tell!("lost: a message ended early: {error}");
+            tell!("lost: incomplete message: {error}");
             Ok(false)
         }
         Err(error) => Err(Failure::io("write to stdout", error)),

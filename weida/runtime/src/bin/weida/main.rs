@@ -54,7 +54,7 @@ fn run(command: &Command) -> Result<(), Failure> {
     let reactor = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::io("start the reactor", error))?;
+        .map_err(|error| Failure::io("start the Tokio runtime", error))?;
     let result = reactor.block_on(async {
         match command {
             Command::Send(args) => send::run(args).await,

@@ -19,7 +19,7 @@ pub(crate) async fn run(args: &PairArgs) -> Result<(), Failure> {
                 watch(
                     events,
                     &args.url,
-                    "what is said until the redial waits here",
+                    "reconnecting; outgoing messages are queued in the meantime",
                 )
                 .await
             }

@@ -18,7 +18,8 @@ impl Place {
     pub(crate) fn parse(url: &str) -> Result<Self, Failure> {
         let wrong = |why: &str| {
             Failure::usage(format!(
-                "{}: {why}; serve takes weida://IP:PORT/path or weida+unix://SOCKET/path with %2F for each / of SOCKET",
+                "{}: {why}; expected weida://IP:PORT/path or weida+unix://SOCKET/path (write \
+                 each / in SOCKET as %2F)",
                 Escaped(url)
             ))
         };
@@ -28,9 +29,9 @@ impl Place {
         }
         let rest = url
             .strip_prefix("weida://")
-            .ok_or_else(|| wrong("nothing else can be served from a shell"))?;
+            .ok_or_else(|| wrong("unsupported scheme"))?;
         if rest.contains('@') {
-            return Err(wrong("a fingerprint is for dialling"));
+            return Err(wrong("a listen address cannot contain a fingerprint"));
         }
         let (authority, path) = rest
             .split_once('/')

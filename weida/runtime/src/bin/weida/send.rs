@@ -81,7 +81,7 @@ async fn reported(
     let unknown = |why: &str| Err(Failure::unreported(&args.url, level.name(), why));
     match tokio::time::timeout(Duration::from_secs(args.wait_timeout), coming).await {
         Ok(true) => Ok(()),
-        Ok(false) => unknown("nobody took it, or the connection was lost"),
+        Ok(false) => unknown("the receiver did not confirm it, or the connection was lost"),
         Err(_) => unknown(&format!("no report within {} s", args.wait_timeout)),
     }
 }

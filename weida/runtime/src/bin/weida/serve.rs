@@ -42,15 +42,15 @@ pub(crate) async fn run(args: &ServeArgs) -> Result<(), Failure> {
     let place = Place::parse(&args.url)?;
     // Not left to the parser: it asks for no option that excludes one given.
     if !args.bus && !args.join.is_empty() {
-        return Err(Failure::usage("--join goes with --bus"));
+        return Err(Failure::usage("--join requires --bus"));
     }
     if !args.publish && !args.radio && args.wait_subscribers > 0 {
         return Err(Failure::usage(
-            "--wait-subscribers goes with --pub or --radio",
+            "--wait-subscribers requires --pub or --radio",
         ));
     }
     if args.discard && !args.sink {
-        return Err(Failure::usage("--discard goes with --sink"));
+        return Err(Failure::usage("--discard requires --sink"));
     }
     for url in &args.join {
         client::must_name_a_key(url)?;
@@ -142,7 +142,8 @@ async fn on_quic(
         .map_err(|error| Failure::weida(&args.url, &error))?;
     if binding.local_addr().ip().is_unspecified() {
         tell!(
-            "it listens on every interface: dial a host name or an address of this machine instead"
+            "listening on all interfaces; to connect, replace the IP in the address with this \
+             machine's host name or IP"
         );
     }
     Ok(Served {
@@ -155,7 +156,7 @@ async fn on_quic(
 fn on_a_socket(args: &ServeArgs, listener: &Listener, addr: &UnixAddr) -> Result<Served, Failure> {
     if args.identity.is_some() || args.cert_out.is_some() {
         return Err(Failure::usage(
-            "a local socket has no key: the system says who is at either end",
+            "--identity and --cert-out cannot be used with a Unix socket, which does not use TLS",
         ));
     }
     let binding = listener
@@ -260,7 +261,7 @@ async fn survey(respondent: weida::Respondent) -> Result<(), Failure> {
         match tokio::time::timeout(STALL, answered).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tell!("abandoned: {error}"),
-            Err(_) => tell!("abandoned: nothing moved for {} s", STALL.as_secs()),
+            Err(_) => tell!("abandoned: transfer stalled for {} s", STALL.as_secs()),
         }
     }
 }
@@ -307,7 +308,7 @@ async fn join(member: Arc<weida::BusMember>, url: String) -> Result<(), Failure>
             }
             Err(error @ (weida::Error::ConnectionLost(_) | weida::Error::Io(_))) => {
                 if !std::mem::replace(&mut said, true) {
-                    tell!("{} is not there yet: {error}", Escaped(url));
+                    tell!("cannot reach {} yet, retrying: {error}", Escaped(url));
                 }
                 tokio::time::sleep(JOIN_AGAIN).await;
             }
@@ -472,7 +473,7 @@ async fn publish(publisher: weida::Publisher) -> Result<(), Failure> {
             Ok(copies) => tell!("published to {copies}"),
             Err(error) if topic.len() > MAX_TOPIC_BYTES => {
                 tell!(
-                    "refused: a topic of {} bytes; at most {MAX_TOPIC_BYTES} travel: {error}",
+                    "refused: a topic of {} bytes; at most {MAX_TOPIC_BYTES} are allowed: {error}",
                     topic.len()
                 );
             }

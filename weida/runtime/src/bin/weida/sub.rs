@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), Failure> {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                why = watch(&mut events, &args.url, "what is published until the redial is missed") => {
+                why = watch(&mut events, &args.url, "reconnecting; messages published in the meantime will be missed") => {
                     ended = Some(why);
                     continue;
                 }
@@ -90,8 +90,8 @@ async fn next(
         match first {
             Ok(arrived) => return arrived,
             Err(_) => tell!(
-                "nothing yet; a path or filter that is misspelled and a subscription that is refused look the same from here: the \
-                 log of the other side tells them apart"
+                "no messages yet; publishers do not acknowledge subscriptions, so if you \
+                 expected messages, check the path, the filter and the publisher's log"
             ),
         }
     }
@@ -115,10 +115,7 @@ async fn print(
             .get_ref()
             .is_some_and(|inner| inner.is::<weida::Error>())
         {
-            tell!(
-                "lost: a message on '{}' ended early: {error}",
-                Escaped(&topic)
-            );
+            tell!("lost: incomplete message on '{}': {error}", Escaped(&topic));
             Ok(false)
         } else {
             Err(Failure::io("write to stdout", error))
@@ -178,11 +175,11 @@ pub(crate) async fn watch(events: &mut PeerEvents, url: &str, meaning: &str) -> 
             }
             Some(PeerEvent::Connected { .. }) if lost => {
                 lost = false;
-                tell!("back: connected again");
+                tell!("reconnected");
             }
             Some(PeerEvent::Connected { .. }) => tracing::debug!("connected"),
             Some(PeerEvent::Retrying { attempt, delay, .. }) => {
-                tracing::debug!(attempt, ?delay, "redialling");
+                tracing::debug!(attempt, ?delay, "reconnecting");
             }
             Some(PeerEvent::GaveUp { why, .. }) => {
                 return Failure::gave_up(url, &why);

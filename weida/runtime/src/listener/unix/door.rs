@@ -153,7 +153,7 @@ impl Doorway {
         let early = self.first_read.clone();
         self.unopened.retain(|socket| !socket.done.is_cancelled());
         if self.unopened.len() >= self.max_unopened {
-            tracing::debug!("a local connection that said nothing was closed for a newer one");
+            tracing::debug!("handshake limit reached; closed the oldest idle local connection");
             self.unopened.pop_front();
         }
         let (stay, evicted) = oneshot::channel();
@@ -253,7 +253,7 @@ async fn place(inner: &SocketInner, limit: Duration) -> Option<OwnedSemaphorePer
         return Some(place);
     }
     let Ok(_queueing) = inner.queueing.try_acquire() else {
-        tracing::debug!("a local peer was turned away: too many wait for a place");
+        tracing::debug!("local connection refused: too many connections waiting");
         return None;
     };
     let place = Arc::clone(&inner.places).acquire_owned();

@@ -67,7 +67,13 @@ pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group>
     let (socket, peer, token, early) = match entered {
         Some(entered) => entered?,
         // A server without a place or a descriptor for one more, perhaps: not for ever.
-        None => return Err(io::Error::new(io::ErrorKind::TimedOut, "no token in time").into()),
+        None => {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the server's connection token",
+            )
+            .into());
+        }
     };
     let token: [u8; TOKEN_LEN] = token[..].try_into().expect("read as many bytes");
     let role = Role::Dialler {

@@ -43,7 +43,7 @@ impl Node {
     pub(crate) fn bind(path: &Path) -> io::Result<(UnixListener, Self)> {
         let length = path.as_os_str().len();
         if length == 0 || length > MAX_SOCKET_PATH_BYTES {
-            let why = format!("a socket path has 1 to {MAX_SOCKET_PATH_BYTES} bytes");
+            let why = format!("socket path must be 1 to {MAX_SOCKET_PATH_BYTES} bytes long");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         let parent = match path.parent() {
@@ -75,7 +75,7 @@ impl Drop for Node {
         let ours = fs::symlink_metadata(&self.path)
             .is_ok_and(|there| there.dev() == self.device && there.ino() == self.inode);
         if ours && let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "socket file not removed");
+            tracing::warn!(path = %self.path.display(), %error, "failed to remove socket file");
         }
     }
 }
@@ -90,7 +90,7 @@ fn check_directory(parent: &Path) -> io::Result<()> {
     let owned = meta.uid() == me || meta.uid() == 0;
     let shared = meta.mode() & WRITABLE_BY_OTHERS != 0 && meta.mode() & STICKY == 0;
     if !owned || shared {
-        let why = "others could replace a socket in this directory";
+        let why = "other users can write to the socket's directory; use a private directory";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     Ok(())
@@ -103,7 +103,7 @@ fn check_free(path: &Path) -> io::Result<()> {
         there => there?,
     };
     if !there.file_type().is_socket() {
-        let why = "what is at the path is no socket";
+        let why = "the path exists and is not a socket";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
     // Never waits: a full queue is a live listener too.
@@ -113,7 +113,7 @@ fn check_free(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
         _ => {
-            let why = "something listens on the path";
+            let why = "the socket is already in use";
             Err(io::Error::new(io::ErrorKind::AddrInUse, why))
         }
     }
@@ -162,7 +162,7 @@ impl Drop for Private {
         for gone in [fs::remove_file(self.socket()), fs::remove_dir(&self.path)] {
             match gone {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %self.path.display(), %error, "directory left behind");
+                    tracing::warn!(path = %self.path.display(), %error, "failed to remove temporary directory");
                 }
                 _ => {}
             }

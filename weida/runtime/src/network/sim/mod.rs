@@ -166,7 +166,10 @@ impl Host {
         let ip = if addr.ip().is_unspecified() {
             if addr.is_ipv4() != self.ip.is_ipv4() {
                 let kind = io::ErrorKind::AddrNotAvailable;
-                return Err(io::Error::new(kind, "the simulated host has one family"));
+                return Err(io::Error::new(
+                    kind,
+                    "the simulated host does not support this address family",
+                ));
             }
             self.ip
         } else {

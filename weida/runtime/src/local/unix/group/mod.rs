@@ -190,7 +190,7 @@ impl Group {
             let uid = self.0.peer.uid;
             tracing::warn!(
                 uid,
-                "a local peer opens far more streams than are served: others may wait with it"
+                "local peer far exceeds max_local_streams; other peers may be delayed"
             );
         }
         None
