@@ -1,8 +1,8 @@
-//! Identity, addresses, topics, filters, limits and codes of weida; no I/O.
+//! Shared types of the weida runtime and its wire codec: addresses, topics, filters, peer
+//! identities, limits and errors. This crate does no I/O.
 //!
-//! Everything the codec and the runtime share and nothing that needs a socket, a clock or a task.
-//! Values that a remote chose are checked here once, when they are built: a [`Topic`], a [`Filter`]
-//! or an [`EndpointPath`] that exists is within its cap and obeys its grammar.
+//! Constructors validate their input, so a [`Topic`], [`Filter`] or [`EndpointPath`] is always
+//! well-formed and within its length limit.
 //!
 //! ```
 //! use weida_core::{Address, Filter, Fingerprint};

@@ -1,10 +1,9 @@
-//! The weida wire codec: frames, strict CBOR headers, negotiation; no I/O.
+//! Encoder and decoder for the weida wire protocol. This crate does no I/O.
 //!
-//! Bytes become values and back; nothing here has a socket, a clock or a task. Every decoder takes
-//! its input as hostile: lengths are tested before anything is reserved, nesting is bounded, and
-//! an incomplete input is an answer of its own ([`Decoded::NeedMore`]), not an error.
+//! The decoders are designed for untrusted input: they check lengths before allocating and limit
+//! nesting. Incomplete input returns [`Decoded::NeedMore`] instead of an error.
 //!
-//! A stream starts with a frame head: `57 | kind | header length | CBOR map`. [wire 6]
+//! Every stream starts with `0x57 | frame kind | header length | CBOR map`.
 //!
 //! ```
 //! use weida_protocol::{DataHeader, Decoded, FrameKind, decode_head, encode_frame};

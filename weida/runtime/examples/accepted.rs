@@ -1,11 +1,9 @@
-//! A pushed message that the receiving application says it took.
+//! Pushes messages and waits for the receiving application to acknowledge each one.
 //!
-//! A transport receipt means that the peer's transport holds every byte, and
-//! nothing about anybody reading them. Who needs more than that, and no answer
-//! with content, orders a report: the receiver's application says `Accepted`
-//! for the whole payload once it took responsibility for it. Silence proves
-//! nothing either way, so the sender bounds its wait and then does not know.
-//! `[weida 7.1, 7.5, 7.6]`
+//! A transport receipt does not mean that the application has read the message. For that, the
+//! sender requests a report, and the receiver reports `Accepted` once it has taken responsibility
+//! for the payload. Reports are optional, so the sender waits with a timeout and treats a missing
+//! report as an unknown outcome.
 
 use std::time::Duration;
 
@@ -16,50 +14,50 @@ use weida::{
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
-/// What a sender knows of a message in the end.
+/// The outcome of a message as seen by the sender.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// The application took it.
+    /// The application accepted the message.
     Accepted,
-    /// It arrived; whether anybody took it is not known.
+    /// The transport received the message, but the application did not acknowledge it.
     Unknown,
 }
 
-/// Pushes `body` and waits for the application's word, at most `patience`.
-async fn push(pusher: &Pusher, body: &[u8], patience: Duration) -> Result<Fate> {
-    // One word is enough, so none is ordered on the way.
+/// Pushes `body` and waits up to `timeout` for the acknowledgement.
+async fn push(pusher: &Pusher, body: &[u8], timeout: Duration) -> Result<Fate> {
+    // Request only the final report, without progress updates.
     let meta = TransferMeta::default()
         .with_report([ACCEPTED])
         .with_report_mode(ReportMode::FinalOnly);
     let mut transfer = pusher.open(meta).await?;
-    // Taken before the end: the word comes after it.
-    let mut cursors = transfer.cursors().expect("a report was ordered");
+    // Get the report handle first, because `finish` consumes the transfer.
+    let mut cursors = transfer.cursors().expect("a report was requested");
     transfer.write_all(body).await?;
     transfer.finish()?.delivered().await?;
-    let word = async {
-        // `None`: no more is coming. Not a failure, and not an acceptance.
-        while let Some(said) = cursors.changed().await {
-            if said.offset(ACCEPTED) == Some(body.len() as u64) {
+    let acknowledged = async {
+        // `None` means that the report has ended.
+        while let Some(report) = cursors.changed().await {
+            if report.offset(ACCEPTED) == Some(body.len() as u64) {
                 return Fate::Accepted;
             }
         }
         Fate::Unknown
     };
-    Ok(tokio::time::timeout(patience, word)
+    Ok(tokio::time::timeout(timeout, acknowledged)
         .await
         .unwrap_or(Fate::Unknown))
 }
 
-/// Takes what it can use, and says so when it has it.
+/// Stores and acknowledges each message that is valid UTF-8.
 async fn work(puller: &Puller, ledger: &mut Vec<String>) -> Result<()> {
     loop {
         let message = puller.recv().await?;
-        // Before the body is consumed; absent when the sender ordered nothing.
+        // Get the reporter before `collect` consumes the message. It is `None` if the sender did
+        // not request a report.
         let reporter = message.reporter();
         let body = message.collect(64 << 10).await?;
         let Ok(order) = String::from_utf8(body) else {
-            // Nothing to take. Ending the report without a word spares the
-            // sender the wait.
+            // End the report without accepting, so that the sender does not wait for its timeout.
             if let Some(reporter) = reporter {
                 reporter.finish().await?;
             }
@@ -74,8 +72,7 @@ async fn work(puller: &Puller, ledger: &mut Vec<String>) -> Result<()> {
     }
 }
 
-/// Three messages, one of which the worker cannot use: what became of each, and
-/// what the worker has.
+/// Sends two valid messages and an invalid one. Returns their outcomes and the stored orders.
 pub(crate) async fn run() -> Result<(Vec<Fate>, Vec<String>)> {
     let identity = Identity::generate()?;
     let key = identity.fingerprint()?;
@@ -114,7 +111,7 @@ async fn main() -> Result<()> {
     let (fates, ledger) = run().await?;
     #[expect(clippy::print_stdout, reason = "an example shows what it does")]
     {
-        println!("{fates:?}, and the worker has {ledger:?}");
+        println!("outcomes: {fates:?}, stored orders: {ledger:?}");
     }
     Ok(())
 }

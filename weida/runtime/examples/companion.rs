@@ -1,10 +1,8 @@
-//! A subscriber that needs a yes or no asks for it.
+//! Lets a subscriber find out whether it is authorized.
 //!
-//! SUBSCRIBE is never answered, so silence says nothing: not that somebody
-//! publishes, not that the subscriber is allowed. Who must know asks on a
-//! companion path, an ordinary request. Both paths decide by the same function
-//! of the same fact, the key that the transport proved; no credential and no
-//! verdict is part of any header. `[weida S17-10, AZ-6]`
+//! Subscriptions are not acknowledged, so a denied subscriber just receives nothing. This server
+//! offers a request endpoint next to the publisher that replies `yes` or `no`. Both endpoints apply
+//! the same check to the client's authenticated key.
 
 use std::sync::Arc;
 
@@ -13,10 +11,10 @@ use weida::{
     Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 
-/// Who may have the copies.
+/// Decides whether a client key may receive published messages.
 type Allowed = Arc<dyn Fn(Option<Fingerprint>) -> bool + Send + Sync>;
 
-/// Answers `yes` or `no` to whoever asks, by the key it proved.
+/// Replies `yes` or `no` to each request, depending on the client's key.
 async fn answer(replier: &Replier, allowed: &Allowed) -> Result<()> {
     loop {
         let request = replier.accept().await?;
@@ -28,7 +26,8 @@ async fn answer(replier: &Replier, allowed: &Allowed) -> Result<()> {
     }
 }
 
-/// What two subscribers, one welcome and one not, hear on each path.
+/// Runs an authorized and an unauthorized client. Returns the reply that each one got and the
+/// number of messages published to it.
 pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
     let (server, welcome, stranger) = (
         Identity::generate()?,
@@ -77,7 +76,7 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
                     .sleep(std::time::Duration::from_millis(5))
                     .await;
             }
-            // Recorded either way; the copies tell them apart, and only to who counts them.
+            // Both subscriptions are recorded, but only the authorized one gets the message.
             heard.push((verdict, publisher.publish("px.eur", "1.08")?));
             client.shutdown().await;
             while publisher.filter_count() != 0 {
@@ -103,7 +102,7 @@ async fn main() -> Result<()> {
     for (verdict, copies) in run().await? {
         #[expect(clippy::print_stdout, reason = "an example shows what it does")]
         {
-            println!("asked: {verdict}, copies sent: {copies}");
+            println!("authorized: {verdict}, messages sent: {copies}");
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Hears what a gateway carries from MQTT, and answers each reading that is too high with a command to a device.
+//! Receives MQTT temperature readings through a gateway and sends a command when one is too high.
 //!
 //! ```text
 //! weida-gateway quickstart --demo
@@ -12,10 +12,10 @@ use weida::{Runtime, RuntimeConfig, TransferMeta, Trust};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let gateway = std::env::args()
         .nth(1)
-        .ok_or("say where: weida://KEY@HOST:PORT")?;
+        .ok_or("usage: hear weida://sha256:HEX@HOST:PORT")?;
     let runtime = Runtime::new(RuntimeConfig::default())?;
 
-    // The address names the gateway's key: nobody else can answer there.
+    // The fingerprint in the address pins the gateway's key.
     let readings = runtime.subscriber(Trust::by_address());
     readings.subscribe("*.*.temp").await?;
     readings.connect(&format!("{gateway}/mqtt")).await?;
@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let degrees = String::from_utf8(reading.collect(64).await?)?;
         println!("{topic} {degrees}");
         if degrees.parse::<f32>()? > 24.5 {
-            // MQTT clients hear it on fan/on.
+            // MQTT clients receive this on the topic `fan/on`.
             let meta = TransferMeta::default().with_topic("fan.on");
             commands.send_with(meta, degrees.as_bytes()).await?;
         }

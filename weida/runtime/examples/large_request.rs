@@ -1,13 +1,11 @@
-//! A request larger than the windows: read the reply while it is written.
+//! Streams a request that is larger than the receive windows while reading the reply.
 //!
-//! A replier may answer before it has read everything, and a stream carries only
-//! as much as its reader takes. A requester that first writes all and then reads
-//! would wait for the replier, which waits for it: correct flow control, and a
-//! standstill. `[weida LG-2, LG-3]`
+//! A replier may start replying before it has read the whole request. If the requester wrote the
+//! whole request before reading, both sides would fill their flow control windows and deadlock.
 
 use weida::{Identity, Limits, Requester, Result, Runtime, RuntimeConfig, TransferMeta};
 
-/// Sends `body` and collects the answer at the same time.
+/// Sends `body` and reads the reply concurrently.
 pub(crate) async fn ask(
     requester: &Requester,
     body: &[u8],
@@ -20,14 +18,13 @@ pub(crate) async fn ask(
     };
     let read = async { reply.recv().await?.collect(max_reply_bytes).await };
     let (written, answer) = tokio::join!(write, read);
-    // The answer says more than the write does: a replier that has heard enough
-    // stops the request and answers all the same.
+    // Check the reply first: if both directions failed, its error is the more specific one.
     let answer = answer?;
     written?;
     Ok(answer.to_vec())
 }
 
-/// Small windows, so that a small body is a large one.
+/// Returns a configuration with small receive windows, so that a few MiB exceed them.
 pub(crate) fn narrow() -> RuntimeConfig {
     RuntimeConfig {
         limits: Limits {
@@ -39,7 +36,7 @@ pub(crate) fn narrow() -> RuntimeConfig {
     }
 }
 
-/// Answers one request with its own body, piece by piece.
+/// Echoes one request chunk by chunk.
 pub(crate) async fn echo(replier: &weida::Replier) -> Result<()> {
     let mut request = replier.accept().await?;
     let mut body = request.take_body();
@@ -71,7 +68,7 @@ async fn main() -> Result<()> {
     echoed?;
     #[expect(clippy::print_stdout, reason = "an example shows what it does")]
     {
-        println!("{} bytes back", answer?.len());
+        println!("received {} bytes", answer?.len());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Two peers without anything between them: one serves a path under its key, the other dials that key and asks.
+//! Sends a request and gets a reply without a broker. The client pins the server's key.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use weida::{Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
@@ -14,7 +14,7 @@ async fn main() -> weida::Result<()> {
         .await?;
     let replier = listener.replier("/shout")?;
     let address = format!("weida://{key}@{}/shout", binding.local_addr());
-    println!("served at {address}");
+    println!("listening on {address}");
 
     let serve = async {
         let mut request = replier.accept().await?;

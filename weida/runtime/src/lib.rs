@@ -1,9 +1,18 @@
-//! Messaging over QUIC in which a peer is the key it proved and nothing else.
+//! Brokerless messaging over QUIC, with peers authenticated by their public keys.
 //!
-//! One data flow is one stream: a 40-byte and a 40-GB payload use the same calls
-//! and the same promises, and nothing here needs a whole payload in memory. What
-//! a receipt says is that the peer's *transport* holds every byte; whoever needs
-//! more asks with a request.
+//! Create a [`Runtime`], register server endpoints on a [`Listener`], and connect clients such as
+//! [`Requester`], [`Pusher`] or [`Subscriber`] to them. Each message is its own stream, so payloads
+//! of any size can be sent and received without buffering them. A [receipt](Delivery) means only
+//! that the peer's transport received the message; use a request if you need a confirmation from
+//! the application.
+//!
+//! This is an independent implementation that is wire-compatible with the `weida` crate on
+//! crates.io (0.1.0-alpha.11). `cargo install weida` and a crates.io dependency give you that
+//! crate, not this one. In a clone of this repository, run
+//! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
+//! directory for the library. `docs/migration.md` lists the differences.
+//!
+//! # Example
 //!
 //! ```
 //! use weida::{Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
