@@ -480,6 +480,31 @@ async fn serve_pub_can_wait_for_its_subscribers() {
     assert_eq!(output.stdout, b"first\n", "{}", stderr(&output));
 }
 
+/// The expected bytes are the output of the published command, 0.1.0-alpha.11.
+#[tokio::test]
+async fn length_framing_writes_an_8_byte_big_endian_prefix() {
+    let mut lines = tempfile::tempfile().unwrap();
+    lines.write_all(b"a.b 21.5\n").unwrap();
+    std::io::Seek::rewind(&mut lines).unwrap();
+    let arguments = ["--pub", "--wait-subscribers", "1"];
+    let served = Served::start_with(&arguments, "/md", lines.into()).await;
+    let arguments = [
+        "sub",
+        "--count",
+        "1",
+        "--framing",
+        "length",
+        &served.address,
+    ];
+    let output = run(&arguments, b"").await;
+    assert_eq!(
+        output.stdout,
+        b"\0\0\0\0\0\0\0\x0421.5",
+        "{}",
+        stderr(&output)
+    );
+}
+
 /// The same commands on a local socket; a fingerprint, an identity or a trust
 /// has no meaning there.
 #[tokio::test]

@@ -381,7 +381,7 @@ pub(crate) enum Framing {
     Raw,
     /// A NUL byte after each payload.
     Nul,
-    /// The length before each, four bytes, big endian.
+    /// An 8-byte big-endian length before each payload.
     Length,
 }
 

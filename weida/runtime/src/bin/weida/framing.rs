@@ -42,12 +42,11 @@ pub(crate) async fn write(
             let Some(held) = hold(payload, max_bytes).await? else {
                 return Ok(Printed::TooLong);
             };
-            let Ok(len) = u32::try_from(held.len()) else {
-                return Ok(Printed::TooLong);
-            };
+            // Eight bytes, big-endian, as the published `weida` command writes it.
+            let len = held.len() as u64;
             out.write_all(&len.to_be_bytes()).await?;
             out.write_all(&held).await?;
-            Ok((u64::from(len), &b""[..]))
+            Ok((len, &b""[..]))
         }
     };
     let (bytes, end) = bytes?;
@@ -97,7 +96,7 @@ mod tests {
         );
         assert_eq!(
             written(Framing::Length, b"21.5", 9).await,
-            (Printed::Whole(4), b"\0\0\0\x0421.5".to_vec())
+            (Printed::Whole(4), b"\0\0\0\0\0\0\0\x0421.5".to_vec())
         );
     }
 
