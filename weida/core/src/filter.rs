@@ -33,13 +33,13 @@ pub enum FilterError {
         max_bytes: usize,
     },
     /// `*` or `#` shares its segment with other bytes.
-    #[error("a wildcard must be a whole segment, but segment {segment} has other characters")]
+    #[error("the segment at index {segment} mixes a wildcard with other characters")]
     WildcardNotAlone {
         /// Index of the segment, from 0.
         segment: usize,
     },
     /// `#` stands before the last segment.
-    #[error("`#` must be the last segment, but is segment {segment}")]
+    #[error("`#` must be the last segment, but is at index {segment}")]
     RestNotLast {
         /// Index of the segment, from 0.
         segment: usize,
