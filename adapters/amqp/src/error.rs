@@ -8,7 +8,7 @@ use std::path::PathBuf;
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read or is no PEM of the kind wanted.
-    #[error("{} is no readable PEM of {what}", path.display())]
+    #[error("cannot read {what} from PEM file {}", path.display())]
     Pem {
         /// The file.
         path: PathBuf,
@@ -19,7 +19,7 @@ pub enum TlsError {
         source: rustls_pki_types::pem::Error,
     },
     /// A file without what it should hold.
-    #[error("{} holds no {what}", path.display())]
+    #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
         path: PathBuf,
@@ -27,10 +27,10 @@ pub enum TlsError {
         what: &'static str,
     },
     /// The pieces do not fit together.
-    #[error("certificate, key or versions are not usable")]
+    #[error("invalid TLS certificate, key or protocol versions")]
     Rustls(#[from] rustls::Error),
     /// The client anchors are not usable.
-    #[error("client anchors are not usable")]
+    #[error("invalid client CA certificates or revocation lists")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
@@ -55,10 +55,10 @@ pub enum RunError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// A task that everything depends on panicked.
-    #[error("a task of the adapter panicked")]
+    #[error("an adapter task panicked")]
     Panicked,
     /// The system takes no more connections on this address.
-    #[error("listener {listener:?} stopped accepting")]
+    #[error("listener {listener:?} stopped accepting connections")]
     Accept {
         /// Which listener.
         listener: Box<str>,

@@ -25,7 +25,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// The certificates of a file, as those that are believed.
 pub(crate) fn anchors(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for anchor in certificates(path, "anchors")? {
+    for anchor in certificates(path, "CA certificates")? {
         roots.add(anchor)?;
     }
     Ok(roots)

@@ -35,7 +35,7 @@ pub enum Refused {
         name: Box<str>,
     },
     /// A route names a broker that is not there.
-    #[error("route {route:?}: no NATS broker is called {broker:?}")]
+    #[error("route {route:?}: unknown NATS broker {broker:?}")]
     UnknownBroker {
         /// The route.
         route: Box<str>,
@@ -56,20 +56,20 @@ pub enum Refused {
     },
     /// A password or token would cross a network in clear.
     #[error(
-        "broker {broker:?}: a password or token without TLS off loopback; use tls:// or allow_plaintext_password"
+        "broker {broker:?}: the password or token would be sent unencrypted to a non-loopback address; use tls:// or set allow_plaintext_password"
     )]
     PlaintextPassword {
         /// The broker.
         broker: Box<str>,
     },
     /// The route stands in the wrong list or asks for a pattern that its other end cannot serve.
-    #[error("route {route:?}: its pattern does not fit what it does at the broker")]
+    #[error("route {route:?}: the pattern is not supported for this source or destination")]
     WrongPattern {
         /// The route.
         route: Box<str>,
     },
     /// A level or promise that one of its ends cannot give.
-    #[error("route {route:?}: this cannot be promised here: {why}")]
+    #[error("route {route:?}: {why}")]
     Promise {
         /// The route.
         route: Box<str>,
@@ -89,13 +89,13 @@ pub enum Refused {
         why: &'static str,
     },
     /// Request and reply routes never wait for ever. [reconciled R6]
-    #[error("route {route:?}: timeout may not be off on a request or reply route")]
+    #[error("route {route:?}: a request or reply route requires a timeout")]
     NoTimeout {
         /// The route.
         route: Box<str>,
     },
     /// The gateway does not know the route as the configuration does.
-    #[error("route {route:?} is unknown to the gateway")]
+    #[error("route {route:?} is not registered with the gateway")]
     Fabric {
         /// The route.
         route: Box<str>,
@@ -110,7 +110,7 @@ pub enum Refused {
 #[non_exhaustive]
 pub enum SecretError {
     /// A file that cannot be read.
-    #[error("{} cannot be read", path.display())]
+    #[error("cannot read {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -119,16 +119,16 @@ pub enum SecretError {
         source: std::io::Error,
     },
     /// A secret that every user of this machine can read is none.
-    #[error("{} can be read by everybody", path.display())]
+    #[error("{} is accessible to all users; restrict it with chmod o-rwx", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
     },
     /// A credentials file without its token or its seed.
-    #[error("the credentials hold no user token and seed")]
+    #[error("the credentials file must contain a user JWT and an nkey seed")]
     Credentials(#[source] std::io::Error),
     /// A file that is no PEM of the kind wanted.
-    #[error("{} is no readable PEM of {what}", path.display())]
+    #[error("cannot read {what} from PEM file {}", path.display())]
     Pem {
         /// The file.
         path: PathBuf,
@@ -139,7 +139,7 @@ pub enum SecretError {
         source: rustls_pki_types::pem::Error,
     },
     /// A file without what it should hold.
-    #[error("{} holds no {what}", path.display())]
+    #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
         path: PathBuf,
@@ -147,10 +147,10 @@ pub enum SecretError {
         what: &'static str,
     },
     /// The pieces do not fit together.
-    #[error("certificate, key or versions are not usable")]
+    #[error("invalid TLS certificate, key or protocol versions")]
     Rustls(#[from] rustls::Error),
     /// The anchors are not usable.
-    #[error("the anchors are not usable")]
+    #[error("invalid CA certificates")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
 }
 
@@ -159,6 +159,6 @@ pub enum SecretError {
 #[non_exhaustive]
 pub enum RunError {
     /// A task that a route depends on panicked.
-    #[error("a task of the adapter panicked")]
+    #[error("an adapter task panicked")]
     Panicked,
 }

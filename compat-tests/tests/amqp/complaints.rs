@@ -104,7 +104,7 @@ pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabb
         vec![source("open"), source(queue)],
         vec![sink("gone")],
     );
-    for (route, words) in [(queue, "does not allow"), ("gone", "no such")] {
+    for (route, words) in [(queue, "denied access"), ("gone", "does not exist")] {
         let says = || matches!(world.fabric.reach_of(route), Some(Reach::Broken(why)) if why.contains(words));
         assert!(eventually(says, PATIENCE).await, "{route}");
     }

@@ -146,7 +146,10 @@ async fn refuses(rabbit: &Rabbit, missing: &str, there: &str) {
     let attach_timeout = hub("amqp://localhost").attach_timeout;
     assert!(begun.elapsed() < attach_timeout);
     let reach = nodes.fabric.reach_of("missing");
-    assert_eq!(reach, Some(Reach::Broken("the broker has no such address")));
+    assert_eq!(
+        reach,
+        Some(Reach::Broken("the address does not exist on the broker"))
+    );
     nodes.here("there").await;
     nodes.stop().await;
 }

@@ -72,14 +72,14 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     unanchored.tls = BrokerTls::default();
     let mut nobody = secured();
     (nobody.tls.cert_file, nobody.tls.key_file) = (None, None);
-    let demand = "demands a client certificate";
+    let demand = "requires a client certificate";
     crate::nodes::is_refused_as(&nobody, demand).await;
     for (refused, why, words) in [
         (nobody, Ended::Tls, demand),
         (stranger, Ended::Tls, "not trusted"),
-        (wrong_name, Ended::Tls, "another name"),
+        (wrong_name, Ended::Tls, "does not match the host name"),
         (unanchored, Ended::Tls, ""),
-        (wrong_password, Ended::Refused, "refuses our login"),
+        (wrong_password, Ended::Refused, "rejected the credentials"),
     ] {
         is_refused(refused, why, words).await;
     }
@@ -96,7 +96,7 @@ async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() 
         (
             ca.server(&["localhost"]),
             "-tls1_1",
-            "neither TLS 1.2 nor 1.3",
+            "no compatible TLS 1.2 or 1.3",
         ),
     ] {
         let (certificate, key) = certificate

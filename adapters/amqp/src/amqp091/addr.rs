@@ -32,19 +32,19 @@ pub struct BrokerAddr {
 #[non_exhaustive]
 pub enum BadAddr {
     /// Another scheme, or none.
-    #[error("it begins with neither amqp:// nor amqps://")]
+    #[error("the URL must start with amqp:// or amqps://")]
     Scheme,
     /// No host.
-    #[error("it names no host")]
+    #[error("the URL has no host")]
     Host,
     /// A port that is none.
-    #[error("its port is no number from 1 to 65535")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
     /// A virtual host that is no percent-encoded text of at most 255 bytes, or a path with several parts.
-    #[error("its virtual host is not one percent-encoded name")]
+    #[error("the virtual host must be a single percent-encoded path segment")]
     Vhost,
     /// A login or query: those have keys of their own.
-    #[error("it holds more than a host, a port and a virtual host")]
+    #[error("the URL may contain only a host, a port and a virtual host")]
     More,
 }
 

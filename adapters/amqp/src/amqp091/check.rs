@@ -41,7 +41,7 @@ pub enum Refused {
         name: Box<str>,
     },
     /// A route names a broker that is not there.
-    #[error("route {route:?}: no AMQP 0-9-1 broker is called {broker:?}")]
+    #[error("route {route:?}: unknown AMQP 0-9-1 broker {broker:?}")]
     UnknownBroker {
         /// The route.
         route: Box<str>,
@@ -62,7 +62,7 @@ pub enum Refused {
     },
     /// A password would cross a network in clear.
     #[error(
-        "broker {broker:?}: a password without TLS off loopback; use amqps or allow_plaintext_password"
+        "broker {broker:?}: the password would be sent unencrypted to a non-loopback address; use amqps:// or set allow_plaintext_password"
     )]
     PlaintextPassword {
         /// The broker.
@@ -75,7 +75,7 @@ pub enum Refused {
         broker: Box<str>,
     },
     /// The weida side of a route does not fit its direction.
-    #[error("route {route:?}: its pattern does not fit this end")]
+    #[error("route {route:?}: the pattern is not supported for this source or destination")]
     WrongPattern {
         /// The route.
         route: Box<str>,
@@ -89,7 +89,7 @@ pub enum Refused {
         why: &'static str,
     },
     /// The fabric does not know the route as the configuration does.
-    #[error("route {route:?} has no weida side")]
+    #[error("route {route:?} is not registered with the gateway")]
     Fabric {
         /// The route.
         route: Box<str>,
@@ -229,24 +229,26 @@ impl QueueSource {
         };
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
         if route.pattern == Pattern::Publish && (lossless || route.ack_on != AckOn::Sent) {
-            cannot("a weida fan-out gives sent and no more, so the route is at-most-once");
+            cannot(
+                "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"",
+            );
         }
         if lossless && route.ack_on == AckOn::Sent {
-            cannot("at-least-once needs at least receipt");
+            cannot("at-least-once delivery requires ack_on = \"receipt\" or higher");
         }
         if broker.is_some_and(|broker| self.max_hold >= broker.consumer_timeout) {
-            cannot("max_hold is not below the time after which the broker closes the channel");
+            cannot("max_hold must be shorter than the broker's consumer_timeout");
         }
         if lossless && self.stream_offset.is_some() {
-            cannot("a stream takes no message back, so the route is at-most-once");
+            cannot("a stream queue cannot requeue messages; set delivery = \"at-most-once\"");
         }
         if self.queue.is_empty() && self.topology.queue("").is_none() {
-            cannot("it names no queue and declares none");
+            cannot("the source has no queue; set queue or declare one");
         }
         let dead_letters = self.topology.dead_letters(&self.queue);
         if self.dead_letter == (DeadLetter::Broker { asserted: false }) && !dead_letters {
             cannot(
-                "nobody can see whether the queue has a dead letter exchange; set dead_letter.asserted",
+                "cannot verify that the queue has a dead letter exchange; if it has one, set dead_letter.asserted",
             );
         }
     }
@@ -274,16 +276,18 @@ impl ExchangeSink {
             AckOn::Sent | AckOn::Receipt | AckOn::Accepted => {}
             AckOn::Stored if crate::bridge::stores(self) => {}
             AckOn::Stored => cannot(
-                "nobody can see what the queues behind the exchange are; set sink_durability = \"stored\"",
+                "cannot verify that the queues bound to the exchange are durable; if they are, set sink_durability = \"stored\"",
             ),
             AckOn::Reply if route.pattern == Pattern::Reply => {}
             AckOn::Processed | AckOn::Reply => {
-                cannot("a broker says that it has a message and no more");
+                cannot(
+                    "the broker only confirms that it accepted a message; set ack_on = \"accepted\"",
+                );
             }
         }
         let asks = route.pattern == Pattern::Reply && self.reply != ReplyVia::None;
         if asks && route.delivery == DeliveryClass::AtLeastOnce {
-            cannot("a request is asked once, so the route is at-most-once");
+            cannot("requests are not retried; set delivery = \"at-most-once\"");
         }
     }
 }
@@ -363,11 +367,11 @@ pub(super) mod tests {
             ""
         );
         assert!(with(|it| it.stream_offset = Some(StreamOffset::First)).contains("stream"));
-        assert!(with(|it| it.queue = "".into()).contains("declares none"));
-        assert!(with(|it| it.broker = "other".into()).contains("no AMQP 0-9-1 broker"));
+        assert!(with(|it| it.queue = "".into()).contains("has no queue"));
+        assert!(with(|it| it.broker = "other".into()).contains("unknown AMQP 0-9-1 broker"));
         assert!(with(|it| it.route.ack_on = AckOn::Sent).contains("receipt"));
         let fan_out = route(Pattern::Publish, AtLeastOnce, AckOn::Sent);
-        assert!(refusals(QueueSource::new(fan_out, "rabbit", "q")).contains("fan-out"));
+        assert!(refusals(QueueSource::new(fan_out, "rabbit", "q")).contains("weida publish"));
         let fan_out = route(Pattern::Publish, AtMostOnce, AckOn::Sent);
         assert_eq!(refusals(QueueSource::new(fan_out, "rabbit", "q")), "");
     }
@@ -391,7 +395,7 @@ pub(super) mod tests {
         assert_eq!(refusals(AckOn::Accepted, false), "");
         assert!(refusals(AckOn::Stored, false).contains("sink_durability"));
         assert_eq!(refusals(AckOn::Stored, true), "");
-        assert!(refusals(AckOn::Processed, true).contains("no more"));
+        assert!(refusals(AckOn::Processed, true).contains("only confirms"));
     }
 
     #[test]
@@ -404,7 +408,7 @@ pub(super) mod tests {
                 ..ConnectorConfig::default()
             })
         };
-        assert!(refusals(|_| {}).contains("without TLS"));
+        assert!(refusals(|_| {}).contains("unencrypted"));
         assert_eq!(refusals(|it| it.allow_plaintext_password = true), "");
         assert!(refusals(|it| it.mechanism = Mechanism::External).contains("EXTERNAL"));
     }

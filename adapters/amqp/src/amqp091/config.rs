@@ -123,7 +123,7 @@ impl Secret {
                     false => 0o007,
                 };
                 if mode & forbidden != 0 {
-                    let why = "everybody on this machine may use the file of the secret";
+                    let why = "the password file is accessible to all users; restrict it with chmod o-rwx";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
                 let text = Zeroizing::new(std::fs::read_to_string(path)?);

@@ -106,7 +106,7 @@ impl Link {
         self.metrics.ended(Ended::Shutdown).add(1);
         self.state.send_modify(|state| {
             state.connection = None;
-            state.away = "the gateway stops";
+            state.away = "the gateway is shutting down";
         });
     }
 
@@ -132,15 +132,15 @@ impl Link {
             };
             match change {
                 Change::Blocked(reason) => {
-                    warn!(%reason, "the broker takes no messages for now");
+                    warn!(%reason, "broker blocked publishing");
                     self.set_state(
                         BrokerState::Blocked,
-                        Some("the broker takes no messages for now"),
+                        Some("the broker has blocked publishing; check its memory and disk alarms"),
                     );
                     self.set_blocked(true);
                 }
                 Change::Unblocked => {
-                    info!("the broker takes messages again");
+                    info!("broker unblocked publishing");
                     self.set_state(BrokerState::Running, None);
                     self.set_blocked(false);
                 }
@@ -204,9 +204,9 @@ impl Over {
         let said = self.said.as_deref().unwrap_or_default();
         let news = metrics.status().reason != Some(why);
         if news {
-            warn!(why, said, again_in = ?wait, "no connection to the broker");
+            warn!(reason = why, detail = said, retry_in = ?wait, "no connection to the broker");
         } else {
-            debug!(why, said, again_in = ?wait, "no connection to the broker");
+            debug!(reason = why, detail = said, retry_in = ?wait, "no connection to the broker");
         }
         let state = match self.broken {
             true => BrokerState::Broken,
@@ -238,25 +238,27 @@ impl Over {
 
 pub(crate) fn not_opened(error: &OpenError) -> Over {
     let source = std::error::Error::source(error).map(ToString::to_string);
-    debug!(%error, source, "not opened");
+    debug!(%error, source, "failed to connect to broker");
     let over = match error {
         OpenError::Unreachable(_) => Over::new(Ended::Unreachable, "the broker cannot be reached"),
         OpenError::TooSlow => Over::new(
             Ended::Unreachable,
-            "the broker does not answer within connect_timeout",
+            "the broker did not respond within connect_timeout",
         ),
         OpenError::Files(_) => {
-            Over::new(Ended::Tls, "our TLS files for the broker are not usable").broken()
+            Over::new(Ended::Tls, "cannot load the TLS files for the broker").broken()
         }
         OpenError::Secret(_) => {
-            Over::new(Ended::Refused, "our password for the broker cannot be read").broken()
+            Over::new(Ended::Refused, "cannot read the password for the broker").broken()
         }
         OpenError::Tls(error) => Over::new(Ended::Tls, not_secured(error)),
         OpenError::Refused(fault) => match fault.code() {
-            Some(403) => Over::new(Ended::Refused, "the broker refuses our login").broken(),
-            Some(530 | 402) => {
-                Over::new(Ended::Refused, "the broker refuses us the virtual host").broken()
-            }
+            Some(403) => Over::new(Ended::Refused, "the broker rejected the credentials").broken(),
+            Some(530 | 402) => Over::new(
+                Ended::Refused,
+                "the broker denied access to the virtual host",
+            )
+            .broken(),
             _ => broke(fault),
         },
     };
@@ -275,17 +277,17 @@ fn not_secured(error: &std::io::Error) -> &'static str {
                 "the broker's certificate has expired"
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                "the broker's certificate is for another name"
+                "the broker's certificate does not match the host name"
             }
             _ => "the broker's certificate is not trusted",
         },
         Some(
             Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion),
-        ) => "the broker speaks neither TLS 1.2 nor 1.3 as we do",
+        ) => "the broker offers no compatible TLS 1.2 or 1.3 configuration",
         Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => {
-            "the broker demands a client certificate"
+            "the broker requires a client certificate"
         }
-        _ => "the TLS handshake with the broker fails",
+        _ => "the TLS handshake with the broker failed",
     }
 }
 
@@ -295,9 +297,9 @@ fn broke(fault: &Fault) -> Over {
         Some(320) => Over::new(Ended::Refused, "the broker closed the connection"),
         Some(_) => Over::new(
             Ended::Refused,
-            "the broker ended the connection over an error",
+            "the broker closed the connection with an error",
         ),
-        None => Over::new(Ended::Lost, "the connection to the broker is lost"),
+        None => Over::new(Ended::Lost, "the connection to the broker was lost"),
     };
     Over {
         said: Some(fault.to_string().into()),

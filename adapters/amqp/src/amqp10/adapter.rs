@@ -113,14 +113,14 @@ impl Listeners {
                         continue;
                     }
                     let reason = if !can_read(address) {
-                        "its address has no route any more"
+                        "no route serves the link's address"
                     } else if !host.may_read(principal, address) {
-                        "it has no login any more, or may not read there"
+                        "the client's credentials or its grant for this address were removed"
                     } else {
                         continue;
                     };
                     warn!(code = "AMQ004", listener = %link.listener, address, principal, reason,
-                        messages = link.messages, "messages are kept for a client that cannot get them");
+                        messages = link.messages, "durable link holds messages that its client cannot receive");
                 }
                 kept.extend(host.outlets.iter().filter(|it| it.can_keep()).cloned());
             }
@@ -244,7 +244,7 @@ impl Bound {
                 Ok(Ok(cut)) => drained.cut_connections += cut,
                 Ok(Err(error)) => verdict = Err(error),
                 Err(error) => {
-                    error!(%error, "a listener's task panicked");
+                    error!(%error, "listener task panicked");
                     verdict = Err(RunError::Panicked);
                 }
             }
@@ -252,7 +252,7 @@ impl Bound {
         over.cancel();
         while let Some(ended) = copying.join_next().await {
             if let Err(error) = ended {
-                error!(%error, "a route's task panicked");
+                error!(%error, "route task panicked");
                 verdict = Err(RunError::Panicked);
             }
         }
@@ -313,7 +313,7 @@ fn host(
     if listener.durable_terminus && config.termini.is_none() {
         refused.push(Refused::Listener {
             listener: listener.name.clone(),
-            why: "durable termini need a store",
+            why: "durable_terminus requires a store",
         });
     }
     let host = Host {

@@ -19,7 +19,7 @@ pub struct Certificates {
 }
 
 /// What the files say now. Dropped, nothing changes.
-#[must_use = "the old certificates are shown until it is in force"]
+#[must_use = "the listener keeps serving the old certificates until this is applied"]
 pub struct Renewed {
     now: Arc<Mutex<Arc<ServerConfig>>>,
     next: Arc<ServerConfig>,

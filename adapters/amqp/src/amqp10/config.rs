@@ -309,7 +309,9 @@ pub enum Refused {
         name: Box<str>,
     },
     /// One address of a listener is one route in each direction.
-    #[error("route {route:?}: another route of the listener has the address {address:?}")]
+    #[error(
+        "route {route:?}: address {address:?} is already used by another route on this listener"
+    )]
     DuplicateAddress {
         /// The route.
         route: Box<str>,
@@ -317,7 +319,7 @@ pub enum Refused {
         address: Box<str>,
     },
     /// A route names a listener that is not there.
-    #[error("route {route:?}: no AMQP 1.0 listener is called {listener:?}")]
+    #[error("route {route:?}: unknown AMQP 1.0 listener {listener:?}")]
     UnknownListener {
         /// The route.
         route: Box<str>,
@@ -353,7 +355,7 @@ pub enum Refused {
         why: &'static str,
     },
     /// The fabric does not know the route as the configuration does.
-    #[error("route {route:?} has no weida side")]
+    #[error("route {route:?} is not registered with the gateway")]
     Fabric {
         /// The route.
         route: Box<str>,
@@ -362,7 +364,7 @@ pub enum Refused {
         source: FabricError,
     },
     /// Certificate files that cannot be used.
-    #[error("listener {listener:?}: TLS cannot be set up")]
+    #[error("listener {listener:?}: failed to set up TLS")]
     Tls {
         /// The listener.
         listener: Box<str>,
@@ -433,29 +435,33 @@ fn check_route(route: &Route, direction: Direction, address: &str, refused: &mut
         });
     };
     if route.direction != direction || route.pattern.direction() != direction {
-        cannot("its pattern does not fit this end");
+        cannot("the pattern is not supported for this source or destination");
     }
     if bare(address).is_empty() || address.contains('*') {
-        cannot("its address is a name, and no pattern");
+        cannot("the address must be a literal name without wildcards");
     }
     let lossless = route.delivery == DeliveryClass::AtLeastOnce;
     match route.pattern {
         Pattern::Publish if lossless || route.ack_on != AckOn::Sent => {
-            cannot("a weida fan-out gives sent and no more, so the route is at-most-once");
+            cannot(
+                "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"",
+            );
         }
         Pattern::Reply if route.ack_on != AckOn::Reply => {
-            cannot("whoever asks waits for the answer, and for nothing else");
+            cannot("a request route requires ack_on = \"reply\"");
         }
         Pattern::Subscribe if lossless => {
-            cannot("a weida fan-out acknowledges nothing, so the route is at-most-once");
+            cannot(
+                "a weida subscription does not redeliver messages; set delivery = \"at-most-once\"",
+            );
         }
         Pattern::Pull
             if !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt | AckOn::Accepted) =>
         {
-            cannot("a client says that it accepted a message and no more");
+            cannot("a client only confirms that it accepted a message; set ack_on = \"accepted\"");
         }
         _ if lossless && route.ack_on == AckOn::Sent => {
-            cannot("at-least-once needs at least receipt")
+            cannot("at-least-once delivery requires ack_on = \"receipt\" or higher")
         }
         _ => {}
     }
@@ -495,15 +501,19 @@ impl ListenerConfig {
             });
         };
         if self.auth.is_empty() {
-            cannot("auth is empty; spell out \"anonymous\" to allow everybody");
+            cannot(
+                "auth is empty; list an authentication method, or \"anonymous\" to allow any client",
+            );
         }
         let password = self.auth.contains(&AuthMethod::Password);
         if password && self.logins.is_none() {
-            cannot("auth \"password\" needs somebody who knows passwords");
+            cannot("auth \"password\" requires credentials to be configured");
         }
         let open = self.tls.is_none() && !self.bind.ip().is_loopback();
         if password && open && !self.allow_plaintext_password {
-            cannot("password without TLS off loopback; add tls or allow_plaintext_password");
+            cannot(
+                "passwords would be sent unencrypted on a non-loopback address; configure tls or set allow_plaintext_password",
+            );
         }
         let asks = self
             .tls

@@ -100,7 +100,7 @@ async fn amqp_16_deleted_node_breaks_its_route_until_it_is_back() {
         Some(ErrorBody::new(Condition::ResourceDeleted, "by an operator")),
     );
     old.flush().await;
-    let broken = Some(Reach::Broken("the broker has no such address"));
+    let broken = Some(Reach::Broken("the address does not exist on the broker"));
     assert!(eventually(|| world.fabric.reach_of("in") == broken, PATIENCE).await);
     assert_eq!(world.metrics.consumer_cancelled.get(), 1);
     let mut peer = broker.accept().await;

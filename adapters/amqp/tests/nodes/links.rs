@@ -30,13 +30,16 @@ async fn amqp_b02_a_refused_link_is_a_fault_of_its_route_with_a_reason() {
     peer.refuse(link, error).await;
     assert!(eventually(|| says("amqp:not-found: no queue 'orders'"), PATIENCE).await);
     let reach = world.fabric.reach_of("in");
-    assert_eq!(reach, Some(Reach::Broken("the broker has no such address")));
+    assert_eq!(
+        reach,
+        Some(Reach::Broken("the address does not exist on the broker"))
+    );
     // The broker is there all the same.
     assert_eq!(world.metrics.status().state, BrokerState::Running);
     // This one says nothing at all. [amqp 20 B-24]
     let mut peer = broker.accept().await;
     peer.asked().await;
-    assert!(eventually(|| says("does not answer"), PATIENCE).await);
+    assert!(eventually(|| says("did not respond"), PATIENCE).await);
     let mut peer = broker.accept().await;
     peer.attached().await;
     let here = || world.metrics.problem(&route).is_none();

@@ -263,7 +263,7 @@ async fn amqp_16_a_stop_finishes_what_was_begun() {
     tokio::join!(stopped, ends);
     assert_eq!(
         fabric.reach_of("in"),
-        Some(Reach::Away("the gateway stops"))
+        Some(Reach::Away("the gateway is shutting down"))
     );
 }
 

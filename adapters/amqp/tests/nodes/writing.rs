@@ -166,7 +166,7 @@ async fn amqp_9_a_broker_without_credit_for_us_is_waited_for() {
     peer.accept(link, &attach).await;
     peer.machine.stop();
     peer.flush().await;
-    let away = Reach::Away("the broker takes no messages for now");
+    let away = Reach::Away("the broker is not granting link credit");
     let is_away = || world.fabric.reach_of("out") == Some(away);
     assert!(eventually(is_away, PATIENCE).await);
     let mut settled = probe.push(envelope("a", "1")).await.unwrap();

@@ -197,7 +197,7 @@ impl Way {
             && facts.cluster.as_deref() != Some(&**expected)
         {
             let cluster = facts.cluster.as_deref().map(weida_bridge::Claim);
-            warn!(broker = %broker.name, ?cluster, %expected, "the server belongs to another cluster");
+            warn!(broker = %broker.name, ?cluster, %expected, "server's cluster name does not match nats.expect_cluster");
         }
         if !broker.discover {
             return;
@@ -211,7 +211,7 @@ impl Way {
                 .iter()
                 .any(|place| (&place.addr.host, place.addr.port) == (&addr.host, addr.port));
             if !known && self.places.len() < MAX_PLACES {
-                debug!(%addr, "another server of the cluster");
+                debug!(%addr, "discovered cluster server");
                 self.places.push(Place::new(addr));
             }
         }

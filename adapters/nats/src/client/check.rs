@@ -176,7 +176,7 @@ impl Judge<'_> {
             good,
             what,
             subject.as_str(),
-            "no server takes such a subscription",
+            "not a valid subscription subject",
         );
     }
 
@@ -184,7 +184,7 @@ impl Judge<'_> {
         let good = !got.is_empty()
             && got.len() <= 255
             && !got.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c));
-        self.name(good, what, got, "no server takes such a name");
+        self.name(good, what, got, "a name must be 1 to 255 bytes long, without whitespace, control characters or any of . * > / \\");
     }
 
     fn bucket(&mut self, got: &str) {
@@ -196,7 +196,7 @@ impl Judge<'_> {
             good,
             "bucket",
             got,
-            "a bucket is named with letters, digits, - and _",
+            "a bucket name may contain only letters, digits, - and _",
         );
     }
 }
@@ -212,17 +212,17 @@ impl BrokerSource {
         judge.direction(Direction::Ingress, one_way || asks);
         judge.cannot(
             route.pattern == Pattern::Publish && route.ack_on != AckOn::Sent,
-            "a weida fan-out gives sent and no more",
+            "a weida publish destination does not acknowledge messages; set ack_on = \"sent\"",
         );
         judge.cannot(
             lossless && route.ack_on == AckOn::Sent,
-            "at-least-once needs at least receipt",
+            "at-least-once delivery requires ack_on = \"receipt\" or higher",
         );
         match &self.from {
             Origin::Subject(from) => {
                 judge.cannot(
                     lossless,
-                    "nobody keeps the messages of a subject; read a stream instead",
+                    "core NATS does not redeliver messages; read from a stream or set delivery = \"at-most-once\"",
                 );
                 from.check(broker, &mut judge);
             }
@@ -230,7 +230,7 @@ impl BrokerSource {
             Origin::Bucket { bucket, keys } => {
                 judge.cannot(
                     lossless,
-                    "a watch shows the values there are, not every change",
+                    "a bucket watch can skip intermediate values; set delivery = \"at-most-once\"",
                 );
                 judge.bucket(bucket);
                 judge.subject("watch", keys);
@@ -253,7 +253,7 @@ impl SubjectOrigin {
             self.allow_system || picks || !reads_system,
             "subject",
             subject,
-            "it reads subjects of the server itself; say allow_system if that is meant",
+            "matches system subjects; set allow_system if this is intended",
         );
         judge.range("buffer.messages", self.buffer_messages as u64, 1, 1 << 24);
         judge.range("buffer.bytes", self.buffer_bytes as u64, 1, 1 << 40);
@@ -285,22 +285,22 @@ impl StreamOrigin {
         judge.cannot(
             self.max_deliver
                 .is_some_and(|times| times == 0 || times < -1),
-            "max_deliver is -1 or the number of times",
+            "max_deliver must be positive, or -1 for unlimited",
         );
         judge.cannot(
             self.max_deliver
                 .is_some_and(|times| (1..5).contains(&times)),
-            "an outage of the destination would use up a max_deliver below 5",
+            "max_deliver must be at least 5, or a destination outage would exhaust it",
         );
         let backoffs = i64::try_from(self.backoff.len()).unwrap_or(i64::MAX);
         judge.cannot(
             self.max_deliver
                 .is_some_and(|times| times > 0 && times <= backoffs),
-            "max_deliver has to be above the number of waits in backoff",
+            "max_deliver must be greater than the number of backoff entries",
         );
         judge.cannot(
             !self.stream_subjects.is_empty() && self.provision == Provision::Passive,
-            "stream_subjects make a stream, and provision is passive",
+            "stream_subjects requires provision = \"ensure\" or \"update\"",
         );
     }
 }
@@ -324,10 +324,10 @@ impl BrokerSink {
             Target::Subject => {
                 judge.cannot(
                     lossless,
-                    "nobody keeps what is published to a subject; write to a stream instead",
+                    "core NATS does not store messages; set expect_stream or delivery = \"at-most-once\"",
                 );
                 let reached = matches!(route.ack_on, AckOn::Sent | AckOn::Receipt | AckOn::Reply);
-                judge.cannot(!reached, "a server says that it read a message and no more");
+                judge.cannot(!reached, "core NATS only confirms that the server received a message; set ack_on = \"receipt\"");
             }
             Target::Stream(to) => {
                 if let Some(stream) = &to.stream {
@@ -350,7 +350,7 @@ impl Judge<'_> {
     fn jetstream(&mut self, broker: Option<&Broker>, needed: bool) {
         self.cannot(
             needed && broker.is_some_and(|broker| !broker.jetstream),
-            "it needs JetStream, which its broker is said not to have",
+            "the route needs JetStream, but its broker has nats.jetstream = false",
         );
     }
 
@@ -359,11 +359,11 @@ impl Judge<'_> {
         let ack_on = self.route.ack_on;
         self.cannot(
             ack_on == AckOn::Processed,
-            "a stream keeps messages and processes none",
+            "a stream cannot confirm processing; set ack_on = \"accepted\"",
         );
         self.cannot(
             ack_on == AckOn::Stored && !synced,
-            "servers sync now and then; state sync_always if they sync every write",
+            "ack_on = \"stored\" requires servers with sync_interval: always; if they have it, set nats.sync_always",
         );
     }
 }

@@ -123,16 +123,16 @@ pub struct BrokerAddr {
 #[non_exhaustive]
 pub enum BadAddr {
     /// Another scheme, or none.
-    #[error("it begins with neither nats:// nor tls://")]
+    #[error("the URL must start with nats:// or tls://")]
     Scheme,
     /// No host.
-    #[error("it names no host")]
+    #[error("the URL has no host")]
     Host,
     /// A port that is none.
-    #[error("its port is no number from 1 to 65535")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
     /// A login, path or query: those have keys of their own.
-    #[error("it holds more than a host and a port")]
+    #[error("the URL may contain only a host and a port")]
     More,
 }
 

@@ -39,9 +39,11 @@ impl End {
         self
     }
 
-    pub(crate) const LOST: Self = Self::new(Ended::Lost, "the connection to the server ended");
-    pub(crate) const ASKED: Self = Self::new(Ended::Lost, "somebody asked for another connection");
-    pub(crate) const SHUTDOWN: Self = Self::new(Ended::Shutdown, "the gateway stops");
-    pub(crate) const LAME_DUCK: Self =
-        Self::new(Ended::LameDuck, "the server said that it will close");
+    pub(crate) const LOST: Self = Self::new(Ended::Lost, "the connection to the server was lost");
+    pub(crate) const ASKED: Self = Self::new(Ended::Lost, "a reconnect was requested");
+    pub(crate) const SHUTDOWN: Self = Self::new(Ended::Shutdown, "the gateway is shutting down");
+    pub(crate) const LAME_DUCK: Self = Self::new(
+        Ended::LameDuck,
+        "the server is shutting down (lame duck mode)",
+    );
 }

@@ -112,8 +112,8 @@ impl<R: Role> Link<R> {
     fn tell(&self, end: &End, wait: Duration) {
         let (why, detail) = (end.why, end.detail.as_deref().map(weida_bridge::Claim));
         match self.seat.metrics.reason_of(self.number) == Some(why) {
-            false => warn!(why, ?detail, again_in = ?wait, "the route has no connection"),
-            true => debug!(why, ?detail, again_in = ?wait, "the route has no connection"),
+            false => warn!(reason = why, ?detail, retry_in = ?wait, "no connection to the server"),
+            true => debug!(reason = why, ?detail, retry_in = ?wait, "no connection to the server"),
         }
         let status = BrokerStatus {
             state: match end.broken {

@@ -71,21 +71,21 @@ impl Seat {
                 if !self.alone {
                     return Err(End::LAME_DUCK);
                 }
-                warn!("the server will close, and there is no other");
+                warn!("server is in lame duck mode and no other server is known");
                 return Ok(None);
             }
             Heard::Notice(Notice::MayNotPublish(subject)) => {
                 self.metrics.denied.add(1);
-                warn!(subject = ?Claim(subject), "the server does not let us publish there");
+                warn!(subject = ?Claim(subject), "publish permission denied");
                 line.deny(subject);
             }
             Heard::Notice(Notice::MayNotSubscribe { subject, queue }) => {
                 self.metrics.denied.add(1);
-                warn!(%subject, ?queue, "the server does not let us subscribe to this");
+                warn!(%subject, ?queue, "subscribe permission denied");
             }
             Heard::Notice(Notice::Other(text)) => {
                 self.metrics.server_errors.add(1);
-                debug!(text = ?Claim(text), "an error of the server");
+                debug!(text = ?Claim(text), "server reported an error");
                 return Ok(None);
             }
         }
@@ -98,7 +98,7 @@ impl Seat {
             true => {
                 let asked = wire.line.ask_echo(0).await;
                 asked.map_err(|_gone| End::LOST)?;
-                let silence = End::new(Ended::Silent, "the server does not answer");
+                let silence = End::new(Ended::Silent, "the server did not respond in time");
                 (wire.line.answer_timeout(), Err(silence))
             }
             // We cannot hear ourselves, only complaints.
@@ -153,9 +153,5 @@ impl Seat {
 
 /// The route cannot read what it is for.
 pub(crate) fn may_not_read(subject: &str) -> End {
-    End::broken(
-        Ended::Unfit,
-        "the server does not let us subscribe to the subject",
-    )
-    .saying(subject)
+    End::broken(Ended::Unfit, "no permission to subscribe to the subject").saying(subject)
 }

@@ -59,7 +59,7 @@ pub(super) fn client_config(tls: &BrokerTls) -> Result<ClientConfig, SecretError
     let mut roots = RootCertStore::empty();
     match &tls.ca_file {
         Some(path) => {
-            for anchor in certificates(path, "anchors")? {
+            for anchor in certificates(path, "CA certificates")? {
                 roots.add(anchor)?;
             }
         }
@@ -74,8 +74,9 @@ pub(super) fn client_config(tls: &BrokerTls) -> Result<ClientConfig, SecretError
     let builder = match &tls.server_name {
         None => builder.with_root_certificates(roots),
         Some(name) => {
-            let name = ServerName::try_from(name.to_string())
-                .map_err(|_| rustls::Error::General("server_name is no name".to_owned()))?;
+            let name = ServerName::try_from(name.to_string()).map_err(|_| {
+                rustls::Error::General("tls.server_name is not a valid host name".to_owned())
+            })?;
             let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
             let verifier = Arc::new(Named {
                 name,

@@ -98,7 +98,7 @@ impl Wire {
         let opened = timeout(broker.connect_timeout, Self::dial(broker, addr, metrics)).await;
         opened.unwrap_or(Err(End::new(
             Ended::Unreachable,
-            "the server does not answer within connect_timeout",
+            "the server did not respond within connect_timeout",
         )))
     }
 
@@ -110,8 +110,8 @@ impl Wire {
         let (sender, notices) = mpsc::channel(NOTICES);
         let options = options(broker, addr, sender, Arc::clone(metrics)).map_err(|error| {
             let source = std::error::Error::source(&error).map(ToString::to_string);
-            warn!(%error, source, "a login or certificate of ours is not usable");
-            End::broken(Ended::Tls, "our login or TLS files are not usable")
+            warn!(%error, source, "failed to load credentials or TLS files");
+            End::broken(Ended::Tls, "cannot load the credentials or TLS files")
         })?;
         // What the library names "connect" ends with the answer to a ping: the login was taken.
         // In a task of its own: the library panics at some first lines, and that ends this dial and nothing else.
@@ -119,7 +119,7 @@ impl Wire {
         let mut dialling = JoinSet::new();
         dialling.spawn(async move { options.connect(address).await });
         let Some(Ok(connected)) = dialling.join_next().await else {
-            let why = "what answers there is no NATS server";
+            let why = "the peer at this address is not a NATS server";
             return Err(End::new(Ended::Handshake, why));
         };
         let client = connected.map_err(refused)?;
@@ -128,7 +128,10 @@ impl Wire {
         forgotten.map_err(|_gone| End::LOST)?;
         let info = client.server_info();
         if !info.headers {
-            return Err(End::broken(Ended::Unfit, "the server takes no headers"));
+            return Err(End::broken(
+                Ended::Unfit,
+                "the server does not support message headers",
+            ));
         }
         let facts = Facts::new(info);
         let echo_subject = client.new_inbox();
@@ -164,11 +167,11 @@ impl Wire {
                 Heard::Notice(Notice::MayNotSubscribe { subject, .. })
                     if self.line.is_inbox(&subject) =>
                 {
-                    warn!(%subject, "the server does not let us receive answers: see nats.inbox_prefix");
+                    warn!(%subject, "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix");
                     self.facts.inbox = false;
                     return Ok(());
                 }
-                Heard::Notice(notice) => debug!(?notice, "heard while connecting"),
+                Heard::Notice(notice) => debug!(?notice, "server notice during connect"),
                 Heard::Ended => return Err(End::LOST),
             }
         }
@@ -254,7 +257,7 @@ fn warn_of_end(broker: &str, credentials: &str) {
         let left_secs = ends.saturating_sub(now);
         warn!(
             broker,
-            left_secs, "the user token of the credentials file ends soon"
+            left_secs, "user JWT in the credentials file expires soon"
         );
     }
 }
@@ -264,28 +267,31 @@ fn refused(error: async_nats::ConnectError) -> End {
     let says = |word| detail.to_ascii_lowercase().contains(word);
     let end = match error.kind() {
         ConnectErrorKind::AuthorizationViolation => {
-            End::broken(Ended::Refused, "the server refuses our login")
+            End::broken(Ended::Refused, "the server rejected the credentials")
         }
-        ConnectErrorKind::Authentication => {
-            End::broken(Ended::Refused, "our nkey or credentials are not usable")
+        ConnectErrorKind::Authentication => End::broken(
+            Ended::Refused,
+            "the nkey seed or credentials file is invalid",
+        ),
+        ConnectErrorKind::Tls => End::new(Ended::Tls, "the TLS handshake with the server failed"),
+        ConnectErrorKind::Dns => {
+            End::new(Ended::Unreachable, "cannot resolve the server's host name")
         }
-        ConnectErrorKind::Tls => End::new(Ended::Tls, "the TLS handshake with the server fails"),
-        ConnectErrorKind::Dns => End::new(Ended::Unreachable, "the server's name is not known"),
         ConnectErrorKind::TimedOut => End::new(
             Ended::Unreachable,
-            "the server does not answer within connect_timeout",
+            "the server did not respond within connect_timeout",
         ),
         ConnectErrorKind::Io if says("authentication") => {
             // `User Authentication Expired` and its like come as text.
-            End::broken(Ended::Refused, "the server refuses our login")
+            End::broken(Ended::Refused, "the server rejected the credentials")
         }
         ConnectErrorKind::Io if says("certificate") || says("tls") => {
-            End::new(Ended::Tls, "the TLS handshake with the server fails")
+            End::new(Ended::Tls, "the TLS handshake with the server failed")
         }
         ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => {
             End::new(Ended::Unreachable, "the server cannot be reached")
         }
-        ConnectErrorKind::ServerParse => End::broken(Ended::Unreachable, "no address of a server"),
+        ConnectErrorKind::ServerParse => End::broken(Ended::Unreachable, "invalid server address"),
     };
     end.saying(&detail)
 }

@@ -5,22 +5,22 @@
 #[non_exhaustive]
 pub enum Violation {
     /// A control line past its bound.
-    #[error("a control line of more than {max_bytes} bytes")]
+    #[error("control line exceeds {max_bytes} bytes")]
     LineTooLong {
         /// The bound.
         max_bytes: usize,
     },
     /// An operation that nobody knows, or that this side never says.
-    #[error("not an operation of this side")]
+    #[error("unknown or unexpected protocol operation")]
     UnknownOperation,
     /// Too many or too few words, or a number that is none.
-    #[error("the arguments do not fit the operation")]
+    #[error("invalid arguments for the operation")]
     Arguments,
     /// A word that is no text, or holds what no subject can hold.
-    #[error("a word that cannot stand in a control line")]
+    #[error("invalid token in control line")]
     BadWord,
     /// More payload than is taken.
-    #[error("a message of {got_bytes} bytes, at most {max_bytes} are taken")]
+    #[error("message of {got_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     PayloadTooLarge {
         /// What was announced.
         got_bytes: usize,
@@ -28,10 +28,10 @@ pub enum Violation {
         max_bytes: usize,
     },
     /// The header block is longer than the whole message.
-    #[error("the header block is longer than its message")]
+    #[error("header length exceeds the total message length")]
     HeaderPastEnd,
     /// No line end behind a payload: the two sides have lost each other.
-    #[error("no line end behind the payload")]
+    #[error("missing CRLF after the payload")]
     PayloadEnd,
 }
 
@@ -61,16 +61,16 @@ pub enum BadHeaders {
     #[error("the block is not terminated")]
     Unterminated,
     /// A line without a colon, or with a name that no header has.
-    #[error("a line is no header")]
+    #[error("malformed header line")]
     Line,
     /// A name with bytes outside ASCII 33 to 126, or with a colon.
-    #[error("a header name with byte {byte:#04x}")]
+    #[error("invalid byte {byte:#04x} in header name")]
     Name {
         /// The byte.
         byte: u8,
     },
     /// A value with a line end, which would begin a header of its own.
-    #[error("a header value with a line end")]
+    #[error("header value contains a line break")]
     Value,
     /// More headers than are taken.
     #[error("more than {max} headers")]
@@ -79,7 +79,7 @@ pub enum BadHeaders {
         max: usize,
     },
     /// A longer block than is taken.
-    #[error("a header block of more than {max_bytes} bytes")]
+    #[error("header block exceeds {max_bytes} bytes")]
     TooLong {
         /// The bound.
         max_bytes: usize,
@@ -91,10 +91,10 @@ pub enum BadHeaders {
 #[non_exhaustive]
 pub enum BadWord {
     /// No text at all.
-    #[error("it is empty")]
+    #[error("the value is empty")]
     Empty,
     /// It would not leave room for the rest of the line.
-    #[error("it has {got_bytes} bytes, at most {max_bytes} fit a control line")]
+    #[error("the value is {got_bytes} bytes long, the limit is {max_bytes}")]
     TooLong {
         /// What it has.
         got_bytes: usize,
@@ -102,7 +102,7 @@ pub enum BadWord {
         max_bytes: usize,
     },
     /// A space or control character, which would end the word or the line.
-    #[error("byte {byte:#04x} would end the word")]
+    #[error("byte {byte:#04x} is not allowed in a control line")]
     Byte {
         /// The byte.
         byte: u8,

@@ -30,7 +30,7 @@ pub(crate) struct AckAddress {
 
 /// A reply subject that is no such address: the message cannot be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the reply subject is no address for an acknowledgement")]
+#[error("the reply subject is not a valid JetStream acknowledgement subject")]
 pub(crate) struct BadAckAddress;
 
 impl AckAddress {

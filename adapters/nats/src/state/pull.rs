@@ -140,19 +140,23 @@ impl Pull {
         match code {
             404 | 408 => Verdict::GoOn,
             409 if has(text, "consumer deleted") => Verdict::Rebind("the consumer was deleted"),
-            409 if has(text, "push based") => {
-                Verdict::Broken("the consumer pushes, and cannot be asked")
-            }
+            409 if has(text, "push based") => Verdict::Broken(
+                "the consumer is a push consumer, but the route needs a pull consumer",
+            ),
             409 if has(text, "exceeded max") => {
                 // More requests than it takes at once: some of them are another gateway's.
                 match has(text, "waiting") {
-                    true => Verdict::Rebind("the consumer takes no further request now"),
-                    false => Verdict::Broken("the consumer allows smaller requests only"),
+                    true => Verdict::Rebind(
+                        "the consumer has too many waiting pull requests (max_waiting)",
+                    ),
+                    false => Verdict::Broken(
+                        "the pull request exceeds the consumer's max_batch, max_bytes or max_expires",
+                    ),
                 }
             }
             409 => Verdict::GoOn,
-            503 => Verdict::Rebind("nobody answers for the consumer"),
-            _ => Verdict::Broken("the consumer does not understand us"),
+            503 => Verdict::Rebind("the consumer is unavailable (no responders)"),
+            _ => Verdict::Broken("the consumer rejected the pull request"),
         }
     }
 

@@ -33,10 +33,12 @@ async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version:
     }
     let sources = ["none", "all", "missing"].map(|name| consumes(name, passive(name)));
     let world = World::start(broker_of(&server), fabric, sources.into(), Vec::new());
-    let unfit = |reach| matches!(reach, Reach::Broken(why) if why.contains("not as the route"));
+    let unfit =
+        |reach| matches!(reach, Reach::Broken(why) if why.contains("does not match the route"));
     world.reaches("none", unfit).await;
     world.reaches("all", unfit).await;
-    let missing = |reach| matches!(reach, Reach::Away(why) if why.contains("no such consumer"));
+    let missing =
+        |reach| matches!(reach, Reach::Away(why) if why.contains("consumer does not exist"));
     world.reaches("missing", missing).await;
     world.stop().await;
 }

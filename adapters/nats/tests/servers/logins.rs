@@ -59,7 +59,7 @@ async fn opens(broker: Broker) {
 
 async fn is_refused(broker: Broker) {
     let (world, _out) = start(broker);
-    let refused = |reach| matches!(reach, Reach::Broken(why) if why.contains("login"));
+    let refused = |reach| matches!(reach, Reach::Broken(why) if why.contains("credentials"));
     world.reaches("out", refused).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(

@@ -70,7 +70,8 @@ async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version
     for number in 0..300 {
         client.publish("orders.new", &number.to_string()).await;
     }
-    let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("ask the consumer"));
+    let broken =
+        |reach| matches!(reach, Reach::Broken(why) if why.contains("pull from the consumer"));
     world.reaches("jobs", broken).await;
     assert_eq!(
         push(&out, envelope("out", "a.x", "1")).await,

@@ -90,7 +90,7 @@ async fn nats_scenario_20_what_is_denied_concerns_one_route() {
             let lines = gateway.process.stderr();
             lines
                 .into_iter()
-                .find(|line| line.contains("does not let us publish"))
+                .find(|line| line.contains("publish permission denied"))
         },
         PATIENCE,
     );
@@ -104,7 +104,11 @@ async fn nats_15_check_connects_to_servers() {
     let server = NatsServer::start_with(NatsVersion::Current, USERS).await;
     for (password, code, says) in [
         ("pw", Some(0), "broker n: connected, NATS 2."),
-        ("wrong", Some(6), "broker n: the server refuses our login"),
+        (
+            "wrong",
+            Some(6),
+            "broker n: the server rejected the credentials",
+        ),
     ] {
         let file = server.folder().join("gateway.toml");
         std::fs::write(&file, configuration(&server.url(), password)).unwrap();

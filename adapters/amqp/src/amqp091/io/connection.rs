@@ -24,7 +24,7 @@ use crate::amqp091::value::{Properties, Received, Table};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Fault {
     /// The broker said no, and closed the channel or the connection over it.
-    #[error("the broker says {code}: {text}")]
+    #[error("the broker returned error {code}: {text}")]
     Refused {
         /// Its reply code.
         code: u16,
@@ -32,13 +32,13 @@ pub(crate) enum Fault {
         text: Box<str>,
     },
     /// The connection is gone.
-    #[error("the connection to the broker is lost")]
+    #[error("the connection to the broker was lost")]
     Lost,
     /// No answer in time.
-    #[error("the broker does not answer")]
+    #[error("the broker did not respond in time")]
     Silent,
     /// 0-9-1 has no spelling for it.
-    #[error("it cannot be spelled in AMQP 0-9-1")]
+    #[error("the value cannot be encoded in AMQP 0-9-1")]
     Unsendable,
 }
 

@@ -36,19 +36,19 @@ pub(crate) enum OpenError {
     #[error("the broker cannot be reached")]
     Unreachable(#[source] io::Error),
     /// It took longer than `connect_timeout`.
-    #[error("the broker did not answer within connect_timeout")]
+    #[error("the broker did not respond within connect_timeout")]
     TooSlow,
     /// Our own files.
-    #[error("our side of TLS is not usable")]
+    #[error("cannot load the TLS files for the broker")]
     Files(#[source] TlsError),
     /// The file with our password.
-    #[error("the broker's password cannot be read")]
+    #[error("cannot read the password for the broker")]
     Secret(#[source] io::Error),
     /// The broker's certificate, or what it thinks of ours.
     #[error("the TLS handshake failed")]
     Tls(#[source] io::Error),
     /// Somebody answers who does not speak AMQP 0-9-1, or who will not have us.
-    #[error("the broker did not open the connection")]
+    #[error("the AMQP handshake failed")]
     Refused(#[source] Fault),
 }
 

@@ -10,7 +10,7 @@ use crate::amqp091::{any_in_clear, sees_certificate};
 
 /// A configuration that cannot be honoured, with every reason found.
 #[derive(Debug, thiserror::Error)]
-#[error("{} problem(s) with brokers over AMQP 1.0, first: {}", refused.len(), first(refused))]
+#[error("{} problem(s) in the AMQP 1.0 broker configuration, first: {}", refused.len(), first(refused))]
 pub struct ConfigError {
     /// Every reason, in the order of the configuration. Never empty.
     pub refused: Vec<Refused>,
@@ -39,7 +39,7 @@ pub enum Refused {
         name: Box<str>,
     },
     /// A route names a broker that is not there.
-    #[error("route {route:?}: no broker over AMQP 1.0 is called {broker:?}")]
+    #[error("route {route:?}: unknown AMQP 1.0 broker {broker:?}")]
     UnknownBroker {
         /// The route.
         route: Box<str>,
@@ -75,7 +75,7 @@ pub enum Refused {
         why: &'static str,
     },
     /// The fabric does not know the route as the configuration does.
-    #[error("route {route:?} has no weida side")]
+    #[error("route {route:?} is not registered with the gateway")]
     Fabric {
         /// The route.
         route: Box<str>,
@@ -121,10 +121,13 @@ impl ConnectorConfig {
                 });
             }
             if route.direction != direction || route.pattern.direction() != direction {
-                refused.push(cannot(route, "its pattern does not fit this end"));
+                refused.push(cannot(
+                    route,
+                    "the pattern is not supported for this source or destination",
+                ));
             }
             if address.is_empty() || address.len() > MAX_ADDRESS {
-                refused.push(cannot(route, "its address has between 1 and 512 bytes"));
+                refused.push(cannot(route, "the address must be 1 to 512 bytes long"));
             }
         }
         for source in &self.sources {
@@ -201,11 +204,11 @@ impl Broker {
                 cannot("mechanism EXTERNAL needs amqps, tls.cert_file and tls.key_file");
             }
             Mechanism::Plain if self.user_name.is_empty() => {
-                cannot("mechanism PLAIN needs a login");
+                cannot("mechanism PLAIN needs a username and password");
             }
             Mechanism::Plain if !self.allow_plaintext_password && any_in_clear(&self.addrs) => {
                 cannot(
-                    "a password without TLS off loopback; use amqps or allow_plaintext_password",
+                    "the password would be sent unencrypted to a non-loopback address; use amqps:// or set allow_plaintext_password",
                 );
             }
             _ => {}
@@ -222,15 +225,18 @@ impl NodeSource {
         let most = u64::from(u32::MAX);
         range(refused, at("dead_letter.max_attempts"), attempts, 1, most);
         if self.address.contains(SUBJECT) {
-            refused.push(cannot(route, "messages are read from one address"));
+            refused.push(cannot(route, "a source address cannot contain {subject}"));
         }
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
         if route.pattern == Pattern::Publish && (lossless || route.ack_on != AckOn::Sent) {
-            let why = "a weida fan-out gives sent and no more, so the route is at-most-once";
+            let why = "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"";
             refused.push(cannot(route, why));
         }
         if lossless && route.ack_on == AckOn::Sent {
-            refused.push(cannot(route, "at-least-once needs at least receipt"));
+            refused.push(cannot(
+                route,
+                "at-least-once delivery requires ack_on = \"receipt\" or higher",
+            ));
         }
     }
 }
@@ -245,15 +251,19 @@ impl NodeSink {
         let asks = route.pattern == Pattern::Reply;
         let why = match route.ack_on {
             AckOn::Stored if !(self.stored && self.durable) => {
-                "nobody can see what the node keeps; set sink_durability = \"stored\""
+                "cannot verify that the address is durable; if it is, set sink_durability = \"stored\" and durable = true"
             }
-            AckOn::Processed => "a broker says that it accepted a message and no more",
-            AckOn::Reply if !asks => "a broker says that it accepted a message and no more",
+            AckOn::Processed => {
+                "the broker only confirms that it accepted a message; set ack_on = \"accepted\""
+            }
+            AckOn::Reply if !asks => {
+                "the broker only confirms that it accepted a message; set ack_on = \"accepted\""
+            }
             _ if asks
                 && self.reply == ReplyVia::Dynamic
                 && route.delivery == DeliveryClass::AtLeastOnce =>
             {
-                "a request is asked once, so the route is at-most-once"
+                "requests are not retried; set delivery = \"at-most-once\""
             }
             _ => return,
         };
@@ -296,7 +306,7 @@ mod tests {
             password: Secret::value("secret"),
             ..broker()
         };
-        assert!(of(far.clone()).contains("without TLS"));
+        assert!(of(far.clone()).contains("unencrypted"));
         let asserted = Broker {
             allow_plaintext_password: true,
             ..far
@@ -335,14 +345,14 @@ mod tests {
         };
         assert_eq!(of(vec![], vec![stated]), "");
         let asks = route(Pattern::Reply, AtLeastOnce, Accepted);
-        assert!(of(vec![], vec![sink(asks)]).contains("asked once"));
+        assert!(of(vec![], vec![sink(asks)]).contains("not retried"));
         let source = |route| NodeSource::new(route, "hub", "orders");
         let fan = route(Pattern::Publish, AtLeastOnce, Receipt);
-        assert!(of(vec![source(fan)], vec![]).contains("fan-out"));
+        assert!(of(vec![source(fan)], vec![]).contains("weida publish"));
         let fan = route(Pattern::Publish, AtMostOnce, Sent);
         assert_eq!(of(vec![source(fan.clone())], vec![]), "");
         let many = NodeSource::new(fan.clone(), "hub", "/queues/{subject}");
-        assert!(of(vec![many], vec![]).contains("one address"));
+        assert!(of(vec![many], vec![]).contains("source address"));
         let elsewhere = NodeSource::new(fan, "spoke", "");
         let found = of(vec![elsewhere], vec![]);
         assert!(found.contains("\"spoke\"") && found.contains("address"));

@@ -74,7 +74,7 @@ impl Dialler {
             }
         }
         self.metrics.ended(Ended::Shutdown).add(1);
-        self.reach(Reach::Away("the gateway stops"));
+        self.reach(Reach::Away("the gateway is shutting down"));
         if let User::Writer(writer) = self.user {
             writer.end();
         }
@@ -171,9 +171,9 @@ fn not_had(fault: &Fault) -> Over {
         .broken()
     };
     if fault.is(Condition::UnauthorizedAccess) {
-        refused("the broker refuses our login")
+        refused("the broker rejected the credentials")
     } else if fault.is(Condition::NotAllowed) || fault.is(Condition::NotFound) {
-        refused("the broker refuses us the virtual host")
+        refused("the broker denied access to the virtual host")
     } else {
         broke(fault)
     }
@@ -188,11 +188,11 @@ fn broke(fault: &Fault) -> Over {
         Fault::Closed(None) => Over::new(Ended::Refused, "the broker closed the connection"),
         Fault::Closed(Some(_)) => Over::new(
             Ended::Refused,
-            "the broker ended the connection over an error",
+            "the broker closed the connection with an error",
         ),
-        Fault::Detached(_) => Over::new(Ended::Refused, "the broker ended the link"),
+        Fault::Detached(_) => Over::new(Ended::Refused, "the broker detached the link"),
         Fault::Lost | Fault::Silent | Fault::Broken(_) => {
-            Over::new(Ended::Lost, "the connection to the broker is lost")
+            Over::new(Ended::Lost, "the connection to the broker was lost")
         }
     };
     Over {

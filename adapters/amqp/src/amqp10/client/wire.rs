@@ -54,11 +54,11 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self {
-            Self::Lost => "the connection is lost",
-            Self::Silent => "the broker does not answer",
-            Self::Broken(violation) => return write!(f, "the broker broke a rule: {violation}"),
+            Self::Lost => "the connection was lost",
+            Self::Silent => "the broker did not respond in time",
+            Self::Broken(violation) => return write!(f, "protocol error: {violation}"),
             Self::Closed(_) => "the broker closed the connection",
-            Self::Detached(_) => "the broker ended the link",
+            Self::Detached(_) => "the broker detached the link",
         };
         f.write_str(what)?;
         if let Some(error) = self.error() {
@@ -354,7 +354,7 @@ mod tests {
     fn amqp_20_20_a_fault_says_why() {
         let error = ErrorBody::new(Condition::NotFound, "no queue 'x'");
         let fault = Fault::Detached(Some(error));
-        let said = "the broker ended the link: amqp:not-found: no queue 'x'";
+        let said = "the broker detached the link: amqp:not-found: no queue 'x'";
         assert_eq!(fault.to_string(), said);
         assert!(fault.is(Condition::NotFound) && !fault.is(Condition::Stolen));
         assert_eq!(Fault::Lost.to_string(), "the connection is lost");

@@ -77,13 +77,13 @@ conditions! {
 #[non_exhaustive]
 pub enum DecodeError {
     /// They end too early.
-    #[error("it ends within {what}")]
+    #[error("unexpected end of data while reading {what}")]
     Short {
         /// What was read.
         what: &'static str,
     },
     /// A type that does not fit here.
-    #[error("constructor {got:#04x} is no {wanted}")]
+    #[error("unexpected constructor {got:#04x}, expected {wanted}")]
     Constructor {
         /// The format code.
         got: u8,
@@ -91,19 +91,19 @@ pub enum DecodeError {
         wanted: &'static str,
     },
     /// A string or symbol that is no text.
-    #[error("a {what} is no text")]
+    #[error("invalid text encoding in {what}")]
     Text {
         /// Which kind.
         what: &'static str,
     },
     /// Values inside each other beyond the bound.
-    #[error("values nest deeper than {max}")]
+    #[error("values are nested more than {max} levels deep")]
     TooDeep {
         /// The bound.
         max: usize,
     },
     /// More values than there can be.
-    #[error("{got} values in {bytes} bytes")]
+    #[error("{got} values cannot fit in {bytes} bytes")]
     Count {
         /// How many it claims.
         got: usize,
@@ -111,7 +111,7 @@ pub enum DecodeError {
         bytes: usize,
     },
     /// More than anybody reads beside a body.
-    #[error("a section of {got} bytes, where {max} are read")]
+    #[error("section of {got} bytes exceeds the limit of {max} bytes")]
     TooLong {
         /// Its size.
         got: usize,
@@ -119,7 +119,7 @@ pub enum DecodeError {
         max: usize,
     },
     /// More sections than a body can have here.
-    #[error("a body of {got} sections, where {max} are read")]
+    #[error("body has {got} sections, the limit is {max}")]
     TooMany {
         /// How many came.
         got: usize,
@@ -127,22 +127,22 @@ pub enum DecodeError {
         max: usize,
     },
     /// More entries of lists, maps and arrays than a section may have.
-    #[error("a section of too many entries")]
+    #[error("section has too many entries")]
     Crowded,
     /// A field that has to be there.
-    #[error("the field {name} is missing")]
+    #[error("required field {name} is missing")]
     Missing {
         /// Its name.
         name: &'static str,
     },
     /// A field with a value that it cannot have.
-    #[error("the field {name} has an impossible value")]
+    #[error("field {name} has an invalid value")]
     Invalid {
         /// Its name.
         name: &'static str,
     },
     /// A described type that does not belong here.
-    #[error("descriptor {code:#x} does not belong here")]
+    #[error("unexpected descriptor {code:#x}")]
     Descriptor {
         /// Its number; `u64::MAX` for a name that nobody knows.
         code: u64,

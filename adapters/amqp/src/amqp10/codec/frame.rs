@@ -87,16 +87,16 @@ pub enum Decoded {
 #[non_exhaustive]
 pub enum FrameError {
     /// No protocol header of AMQP 1.0.
-    #[error("this is not AMQP 1.0")]
+    #[error("invalid AMQP 1.0 protocol header")]
     Header,
     /// Shorter than its own head.
-    #[error("a frame of {got_bytes} bytes is shorter than its head")]
+    #[error("frame size of {got_bytes} bytes is smaller than the frame header")]
     Short {
         /// What it claims.
         got_bytes: usize,
     },
     /// Longer than was agreed.
-    #[error("a frame of {got_bytes} bytes, at most {max_bytes} were agreed")]
+    #[error("frame of {got_bytes} bytes exceeds the max-frame-size of {max_bytes} bytes")]
     Long {
         /// What it claims.
         got_bytes: usize,
@@ -104,13 +104,13 @@ pub enum FrameError {
         max_bytes: usize,
     },
     /// Its body begins before the head ends, or after the frame does.
-    #[error("the body of a frame begins at {at}")]
+    #[error("invalid frame data offset {at}")]
     Offset {
         /// Where.
         at: usize,
     },
     /// A layer that nobody knows.
-    #[error("frame type {got}")]
+    #[error("unknown frame type {got}")]
     Kind {
         /// Its number.
         got: u8,

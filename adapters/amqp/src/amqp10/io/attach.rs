@@ -88,13 +88,13 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
     };
     let unsupported = |text| refuse(op, Refusal::Unsupported, Condition::NotImplemented, text);
     if attach.name.len() > MAX_NAME {
-        let text = "the name of the link is too long";
+        let text = "link name is too long";
         return refuse(op, Refusal::Limit, Condition::ResourceLimitExceeded, text);
     }
     // Even an empty map asks for an earlier life of the link. [amqp 8]
     let goes_on = attach.unsettled.is_some();
     let no_terminus = || {
-        let text = "no such terminus: nothing is kept of links that are gone";
+        let text = "cannot resume the link: no stored terminus exists";
         refuse(op, Refusal::Unsupported, Condition::NotFound, text)
     };
     match attach.role {
@@ -109,7 +109,9 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 return no_terminus();
             }
             if wanted > u32::from(lasts) && host.config.strict_terminus {
-                return unsupported("nothing is kept of what a sender has not settled");
+                return unsupported(
+                    "the requested terminus durability is not supported for senders",
+                );
             }
             let asks = host.outlets.iter().any(|it| it.asks());
             let accepted = |target, unsettled_only| Accepted {
@@ -120,9 +122,9 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 unsettled_only,
             };
             let address = match &attach.target {
-                Some(Target::Coordinator) => return unsupported("there are no transactions"),
+                Some(Target::Coordinator) => return unsupported("transactions are not supported"),
                 Some(Target::Node { dynamic: true, .. }) => {
-                    return unsupported("nobody would read a node that is made for a sender");
+                    return unsupported("dynamic targets are not supported");
                 }
                 // An answer may come there as well: many clients have one such link for all that they say.
                 Some(Target::Node { address: None, .. }) if host.config.anonymous_relay || asks => {
@@ -133,7 +135,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 None => None,
             };
             let Some(address) = address else {
-                return unsupported("a link that names no address is not available");
+                return unsupported("anonymous relay is disabled; set a target address");
             };
             if asks && *address == *host.questions.address() {
                 let accepted = accepted(Target::node(Some(address)), false);
@@ -145,7 +147,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
             let inlet = allowed(host, caller, address, attach.role, found)?;
             let settles = attach.snd_settle_mode == SenderSettleMode::Settled;
             if settles && !inlet.lets_go() {
-                let text = "this address wants to hear of every outcome: send unsettled";
+                let text = "this address does not accept pre-settled messages; send them unsettled";
                 return refuse(op, Refusal::Unsupported, Condition::NotAllowed, text);
             }
             let mut target = Target::node(Some(address));
@@ -167,10 +169,10 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
         }
         Role::Receiver => {
             let Some(source) = &attach.source else {
-                return unsupported("a link without a source");
+                return unsupported("a receiving link requires a source");
             };
             if attach.rcv_settle_mode == ReceiverSettleMode::Second && host.config.strict_terminus {
-                return unsupported("receivers settle first here");
+                return unsupported("rcv-settle-mode second is not supported; use first");
             }
             let asks_for_state = source.durable > 0 || source.expiry == Expiry::Never;
             let refuses_state = asks_for_state && host.config.strict_terminus;
@@ -186,7 +188,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                     return no_terminus();
                 }
                 if refuses_state {
-                    return unsupported("addresses that are made for a link go with it");
+                    return unsupported("a dynamic source cannot be durable or outlive its link");
                 }
                 // Nobody else can guess it, and it goes with the link.
                 let address: Box<str> =
@@ -209,7 +211,9 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 .as_deref()
                 .is_some_and(|it| it != mode)
             {
-                return unsupported("the address distributes its messages in the other way");
+                return unsupported(
+                    "this address does not support the requested distribution-mode",
+                );
             }
             // A message that goes to one client goes to the next free one, whatever it is about.
             let (topics, filter) = match outlet.moves() {
@@ -217,7 +221,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 false => topic_filter(&source.filter),
             };
             if filter != source.filter && host.config.require_filters {
-                return unsupported("not every filter is applied here");
+                return unsupported("a requested filter is not supported on this address");
             }
             let keeps = host.keeps(caller.principal.as_str()) && outlet.can_keep();
             let life = life(source).filter(|_| keeps);
@@ -225,7 +229,9 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 return no_terminus();
             }
             if refuses_state && life.is_none() {
-                return unsupported("nothing is kept of links that are gone");
+                return unsupported(
+                    "durable sources are not available for this client and address",
+                );
             }
             let mut answer = Source {
                 distribution_mode: Some(mode.into()),
@@ -268,7 +274,7 @@ fn allowed<'a, T>(
     let (condition, text) = match found {
         Some(_) if host.config.disclose => (
             Condition::UnauthorizedAccess,
-            "you may not use this address",
+            "access to this address is denied",
         ),
         _ => (Condition::NotFound, "no such address"),
     };

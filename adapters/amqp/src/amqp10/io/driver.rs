@@ -148,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let until = Instant::now() + FAREWELL;
                 self.farewell_until.get_or_insert(until);
             } else if stopping.is_some() && self.is_done() {
-                self.goodbye("the gateway stops", Closed::Shutdown);
+                self.goodbye("the gateway is shutting down", Closed::Shutdown);
                 continue;
             }
             self.outs.refresh(&self.connection);
@@ -188,7 +188,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     stopping = Some(Instant::now() + drain);
                     self.stop();
                 }
-                () = self.seen.ended() => self.goodbye("an operator ends it", Closed::Admin),
+                () = self.seen.ended() => self.goodbye("connection closed by an administrator", Closed::Admin),
                 () = displaced(&mut newcomer), if newcomer.is_some() => {
                     self.refused(Refusal::Limit);
                     break Closed::Handshake;
@@ -264,7 +264,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         };
         let kept = outs.finish(FAREWELL, host);
         let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(last, rest, kept);
-        debug!(closed = closed.as_str(), "connection ended");
+        debug!(closed = closed.as_str(), "connection closed");
         closed
     }
 
@@ -335,17 +335,17 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             return Some(self.closed.unwrap_or(Closed::Lost));
         }
         if self.stalled_until().is_some_and(|until| until <= now) {
-            debug!("the client reads nothing");
+            debug!("closing connection: client stopped reading");
             return Some(self.closed.unwrap_or(Closed::Lost));
         }
         if stopping.is_some_and(|until| until <= now) {
-            self.goodbye("the gateway stops", Closed::Shutdown);
+            self.goodbye("the gateway is shutting down", Closed::Shutdown);
         }
         if !self.reads {
             self.connection.excuse(now);
         }
         if let Err(violation) = self.connection.check_time(now) {
-            debug!(%violation, "client given up");
+            debug!(%violation, "client timed out");
             self.closed.get_or_insert(Closed::Violation);
         }
         if let Some(inlets) = &mut self.inlets {
@@ -362,7 +362,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 Ok(Some(event)) => self.on_event(event, now),
                 Ok(None) => return,
                 Err(violation) => {
-                    info!(%violation, from = %self.from, "a client broke a rule of AMQP");
+                    info!(%violation, from = %self.from, "client violated the AMQP protocol");
                     self.host.gate.violated(self.from.ip(), now);
                     self.refused(Refusal::Malformed);
                     self.closed.get_or_insert(Closed::Violation);
@@ -419,7 +419,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 }
             }
             Event::Closed(error) => {
-                debug!(?error, "the client says goodbye");
+                debug!(?error, "client closed the connection");
                 self.closed.get_or_insert(Closed::Client);
             }
         }

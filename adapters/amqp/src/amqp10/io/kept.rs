@@ -162,8 +162,8 @@ impl Unsettled {
     pub(super) fn refused(error: &StoreError) -> ErrorBody {
         use crate::amqp10::codec::Condition::{InternalError, ResourceLimitExceeded};
         match error.kind() {
-            "full" => ErrorBody::new(ResourceLimitExceeded, "there is no room to keep messages"),
-            _ => ErrorBody::new(InternalError, "messages cannot be kept now"),
+            "full" => ErrorBody::new(ResourceLimitExceeded, "the message store is full"),
+            _ => ErrorBody::new(InternalError, "the message store is unavailable"),
         }
     }
 }

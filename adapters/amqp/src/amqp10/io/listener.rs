@@ -127,7 +127,7 @@ impl Listener {
                     }
                 }
                 Err(error) if is_temporary(&error) => {
-                    debug!(%at, %error, "accept failed, trying again");
+                    debug!(%at, %error, "accept failed, retrying");
                     sleep(ACCEPT_RETRY).await;
                 }
                 Err(source) => {
@@ -146,7 +146,7 @@ impl Listener {
         let cut = match timeout_at(deadline, ended).await {
             Ok(()) => 0,
             Err(_) => {
-                warn!(listener = %host.config.name, cut = connections.len(), "drain deadline passed");
+                warn!(listener = %host.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
                 connections.len()
             }
         };
@@ -202,12 +202,12 @@ async fn secured(
         accepted = timeout_at(until, tls.accept(socket)) => match accepted {
             Ok(Ok(stream)) => Some(stream),
             failed => {
-                debug!(?failed, "no TLS");
+                debug!(?failed, "TLS handshake failed");
                 None
             }
         },
         () = newcomer.displaced() => {
-            debug!("a newcomer has the place");
+            debug!("TLS handshake aborted to make room for a new connection");
             None
         }
     }
@@ -217,7 +217,7 @@ fn report(joined: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = joined
         && error.is_panic()
     {
-        error!(%error, "a connection's task panicked");
+        error!(%error, "connection task panicked");
     }
 }
 

@@ -106,7 +106,9 @@ impl Openings {
         let kept_at = asks.kept_at();
         let mut opened = Box::pin(async move {
             let opened = timeout(PATIENCE, asks.open()).await;
-            opened.unwrap_or_else(|_elapsed| Err(busy("the link cannot be opened now")))
+            opened.unwrap_or_else(|_elapsed| {
+                Err(busy("timed out attaching the link; try again later"))
+            })
         });
         // Mostly there is nothing to wait for.
         if let Some(opened) = (&mut opened).now_or_never() {
@@ -118,7 +120,9 @@ impl Openings {
             }));
         }
         if self.opening.len() >= MAX_OPENING {
-            let opened = Err(busy("too many links are being opened"));
+            let opened = Err(busy(
+                "too many attach requests in progress; try again later",
+            ));
             return Some(Answer {
                 link,
                 attach,
@@ -298,17 +302,17 @@ fn busy(text: &str) -> No {
 fn no(unkept: Unkept) -> No {
     let (why, error) = match unkept {
         Unkept::Unknown => {
-            let text = "no such terminus: nothing is kept of this link";
+            let text = "cannot resume the link: no stored terminus exists";
             let error = ErrorBody::new(Condition::NotFound, text);
             (Refusal::Unsupported, error)
         }
         Unkept::Damaged => {
-            let text = "what was kept of this link cannot be read";
+            let text = "the stored state of this link is unreadable";
             let error = ErrorBody::new(Condition::InternalError, text);
             (Refusal::Unsupported, error)
         }
         Unkept::TooMany => {
-            let text = "too many links of this client are kept";
+            let text = "too many durable links for this user";
             let error = ErrorBody::new(Condition::ResourceLimitExceeded, text);
             (Refusal::Limit, error)
         }

@@ -295,7 +295,7 @@ impl Connection {
         if now >= self.heard_at + self.terms.idle_timeout {
             let silent = Violation {
                 condition: Condition::ResourceLimitExceeded,
-                why: "nothing was heard for longer than the idle time-out",
+                why: "idle timeout expired",
             };
             self.fail(silent);
             return Err(silent);
@@ -338,7 +338,7 @@ impl Connection {
             Err(_) => {
                 return Err(Violation {
                     condition: Condition::FramingError,
-                    why: "a frame that is none, or larger than was agreed",
+                    why: "frame is malformed or exceeds max-frame-size",
                 });
             }
         };
@@ -349,7 +349,7 @@ impl Connection {
             (Phase::Choosing | Phase::Judged, _) => self.login_back(&frame),
             (_, FrameKind::Sasl) => Err(Violation {
                 condition: Condition::FramingError,
-                why: "a login on an open connection",
+                why: "unexpected SASL frame after authentication",
             }),
             (_, FrameKind::Amqp) if frame.body.is_empty() => Ok(true),
             (_, FrameKind::Amqp) => {
@@ -361,7 +361,7 @@ impl Connection {
                         }
                         _ => Condition::DecodeError,
                     },
-                    why: "a frame that cannot be read",
+                    why: "cannot decode frame",
                 })?;
                 self.perform(frame.channel, performative, part)?;
                 Ok(true)
@@ -395,7 +395,7 @@ impl Connection {
             let Performative::Open(open) = performative else {
                 return Err(Violation {
                     condition: Condition::IllegalState,
-                    why: "something before open",
+                    why: "the first frame must be open",
                 });
             };
             return self.on_open(open);
@@ -403,7 +403,7 @@ impl Connection {
         match performative {
             Performative::Open(_) => Err(Violation {
                 condition: Condition::IllegalState,
-                why: "a second open",
+                why: "duplicate open frame",
             }),
             Performative::Close(Close { error }) => {
                 self.close(None);
@@ -414,13 +414,13 @@ impl Connection {
                 if channel > self.terms.channel_max {
                     return Err(Violation {
                         condition: Condition::FramingError,
-                        why: "a channel above channel-max",
+                        why: "channel number exceeds channel-max",
                     });
                 }
                 if self.sessions.contains_key(&channel) || begin.remote_channel.is_some() {
                     return Err(Violation {
                         condition: Condition::NotAllowed,
-                        why: "a session on a channel that has one",
+                        why: "unexpected begin: the channel is in use or remote-channel is set",
                     });
                 }
                 let mut session = Session::new(channel, &begin, &self.terms);
@@ -441,13 +441,13 @@ impl Connection {
             why,
         };
         if idle.is_some_and(|idle| idle < MIN_IDLE) {
-            return Err(invalid("an idle time-out below 100 ms"));
+            return Err(invalid("idle-time-out must be at least 100 ms"));
         }
         if open.container_id.len() > MAX_CONTAINER_ID {
-            return Err(invalid("a container-id above 1 KiB"));
+            return Err(invalid("container-id must not exceed 1 KiB"));
         }
         if open.max_frame_size < MIN_FRAME {
-            return Err(invalid("a largest frame below 512 bytes"));
+            return Err(invalid("max-frame-size must be at least 512 bytes"));
         }
         if let Some(dialled) = &mut self.dialled {
             dialled.opened(&open);
@@ -472,7 +472,7 @@ impl Connection {
         let Some(session) = self.sessions.get_mut(&channel) else {
             return Err(Violation {
                 condition: Condition::NotAllowed,
-                why: "a frame on a channel without a session",
+                why: "received a frame on a channel that has no session",
             });
         };
         if session.ending {

@@ -196,14 +196,14 @@ impl Incoming {
         // What is said last holds. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
         if partial.settled && self.unsettled_only {
-            let why = "this link wants to hear of every outcome: send unsettled";
+            let why = "this link does not accept pre-settled messages; send them unsettled";
             return Err(Broken(Condition::NotAllowed, why));
         }
         let gone = partial.passed.or(partial.passed_over);
         let before = gone.unwrap_or(partial.bytes.len());
         let size = before.saturating_add(part.len());
         if size > self.max_message_bytes {
-            let why = "the message is larger than this link takes";
+            let why = "message exceeds the link's max-message-size";
             return Err(Broken(Condition::MessageSizeExceeded, why));
         }
         if let Some(passed) = &mut partial.passed {
@@ -279,15 +279,15 @@ impl Incoming {
 
     fn begin(&mut self, transfer: &Transfer) -> Result<Partial, Broken> {
         if self.credit == 0 {
-            let why = "a message without credit";
+            let why = "received a transfer without link credit";
             return Err(Broken(Condition::TransferLimitExceeded, why));
         }
         if transfer.resume {
-            let why = "there is no earlier life of this link to go on with";
+            let why = "cannot resume a delivery: the link has no unsettled state";
             return Err(Broken(Condition::NotAllowed, why));
         }
         let (Some(id), Some(_)) = (transfer.delivery_id, &transfer.delivery_tag) else {
-            let why = "the first frame of a message without its number or tag";
+            let why = "the first transfer of a message requires delivery-id and delivery-tag";
             return Err(Broken(Condition::InvalidField, why));
         };
         self.credit -= 1;

@@ -171,7 +171,7 @@ impl Termini {
         termini.find_heirless().await?;
         let links = termini.lock().links.len();
         if links > 0 {
-            info!(links, "links of AMQP clients are back");
+            info!(links, "restored durable AMQP links from the store");
         }
         Ok(Arc::new(termini))
     }
@@ -209,7 +209,7 @@ impl Termini {
     }
 
     fn set_aside(&self, key: Bytes, value: Bytes) {
-        warn!(row = ?key, "a row of an AMQP link cannot be read, and is put aside");
+        warn!(row = ?key, "quarantined unreadable durable link record");
         self.shelf.order(rows::aside(&key), Some(value));
         self.shelf.order(key, None);
     }

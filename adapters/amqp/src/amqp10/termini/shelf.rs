@@ -235,7 +235,7 @@ impl Shelf {
             }
         }
         if let Err(error) = result {
-            warn!(%error, "settled messages are still in the store");
+            warn!(%error, "failed to delete settled messages from the store");
             wrote = Wrote::Failed;
         }
         // One after the other where not all have room, so that a new row costs no old one its place.
@@ -249,7 +249,7 @@ impl Shelf {
             if !all {
                 let one = Batch::new().put(key.clone(), value);
                 if let Err(error) = self.commit(one).await {
-                    warn!(row = ?key, %error, "a row of an AMQP link is not written");
+                    warn!(row = ?key, %error, "failed to write durable link record");
                     failed.insert(key, error);
                 }
             }

@@ -432,7 +432,7 @@ fn encoded(message: &Message) -> Bytes {
     encoded.freeze()
 }
 
-const NOBODY: Reach = Reach::Away("no client reads the address");
+const NOBODY: Reach = Reach::Away("no receiver is attached to the address");
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -36,14 +36,16 @@ pub(crate) enum Served {
 /// What the end of a link means for those who look at the route.
 fn reach_of(fault: &Fault) -> Reach {
     if fault.is(Condition::NotFound) || fault.is(Condition::ResourceDeleted) {
-        Reach::Broken("the broker has no such address")
+        Reach::Broken("the address does not exist on the broker")
     } else if fault.is(Condition::UnauthorizedAccess) || fault.is(Condition::NotAllowed) {
-        Reach::Broken("the broker does not allow us this address")
+        Reach::Broken("the broker denied access to the address")
     } else if fault.is(Condition::Stolen) {
-        Reach::Broken("somebody else has taken the link over, under our container-id")
+        Reach::Broken(
+            "another connection with the same container-id took over the link; give each gateway its own amqp.container_id",
+        )
     } else if fault.is(Condition::ResourceLocked) {
-        Reach::Away("the address is locked by somebody else")
+        Reach::Away("the address is locked by another client")
     } else {
-        Reach::Away("the broker ended the link")
+        Reach::Away("the broker detached the link")
     }
 }

@@ -131,7 +131,7 @@ impl NodeReader {
         // A broker that lets go of idle links means no harm.
         let harmless = fault.is(Condition::DetachForced);
         if !harmless && self.metrics.set_problem(self.id(), Some(&said)) {
-            warn!(route = %self.id(), fault = said, "a node is not read");
+            warn!(route = %self.id(), error = said, "cannot receive from address");
         }
         self.reach(reach_of(fault));
         match fault.is(Condition::Stolen) {

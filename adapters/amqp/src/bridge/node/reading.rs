@@ -142,7 +142,7 @@ impl<'a> Reading<'a> {
                     self.stop(wire);
                 }
                 () = sleep_until(stopping.unwrap_or(due)), if stopping.is_some() => {
-                    debug!(cut = self.window.flying(), "messages were not settled in time");
+                    debug!(remaining = self.window.flying(), "drain timed out with unsettled messages");
                     return Ok(Served::Stopped);
                 }
                 Some(landed) = self.flights.next(), if !self.flights.is_empty() => {
@@ -335,7 +335,7 @@ impl<'a> Reading<'a> {
             DropCause::AttemptsExhausted => reader.config.max_attempts,
             _ => reader.attempts.before(&held.message) + 1,
         };
-        warn!(route = %reader.id(), %cause, attempts, "a message cannot be delivered");
+        warn!(route = %reader.id(), %cause, attempts, "message is undeliverable");
         let is_held = held.message.delivery.passed_over_bytes.is_none();
         let rule = match reader.config.stops_at_oversize && !is_held {
             true => &DeadLetter::Stop,
@@ -359,7 +359,7 @@ impl<'a> Reading<'a> {
                 false
             }
             DeadLetter::Stop => {
-                let why = "a message cannot be delivered, and the route stops at it";
+                let why = "stopped at an undeliverable message";
                 reader.metrics.set_problem(reader.id(), Some(why));
                 reader.reach(Reach::Broken(why));
                 true

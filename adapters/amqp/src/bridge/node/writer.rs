@@ -120,7 +120,7 @@ impl NodeWriter {
         // A broker that lets go of idle links means no harm.
         let harmless = fault.is(Condition::DetachForced);
         if !harmless && self.metrics.set_problem(self.id(), Some(&said)) {
-            warn!(route = %self.id(), fault = said, "a node is not written to");
+            warn!(route = %self.id(), error = said, "cannot send to address");
         }
         self.reach(reach_of(fault));
         match fault.is(Condition::Stolen) {
@@ -247,7 +247,7 @@ impl NodeWriter {
                         answers.pending.check_time(now);
                     }
                     if stopping.is_some_and(|until| until <= now) {
-                        debug!(cut = self.unsettled.len(), "messages had no outcome in time");
+                        debug!(remaining = self.unsettled.len(), "drain timed out with unsettled messages");
                         return Ok(Served::Stopped);
                     }
                     if late.is_some_and(|late| late <= now) {
@@ -286,7 +286,7 @@ impl NodeWriter {
         };
         let away = writing.starved.is_some_and(|it| it + PATIENCE <= now);
         let reach = match away {
-            true => Reach::Away("the broker takes no messages for now"),
+            true => Reach::Away("the broker is not granting link credit"),
             false => Reach::Here,
         };
         if writing.reach != reach {
@@ -351,7 +351,7 @@ impl NodeWriter {
         let subject = match self.subject(&envelope, now) {
             Ok(subject) => subject,
             Err(outcome) => {
-                debug!(route = %route.id, ?outcome, "delivery not sent");
+                debug!(route = %route.id, ?outcome, "message not sent");
                 return settle.settle(outcome);
             }
         };

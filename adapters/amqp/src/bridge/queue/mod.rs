@@ -23,11 +23,13 @@ use crate::amqp091::Fault;
 /// What an error at the broker means for those who look at the route.
 fn reach_of(fault: &Fault) -> Reach {
     match fault.code() {
-        Some(404) => Reach::Broken("the broker has no such queue or exchange"),
-        Some(403) => Reach::Broken("the broker does not allow us this queue or exchange"),
-        Some(405) => Reach::Away("the queue is locked by somebody else"),
-        Some(406) => Reach::Broken("the broker has the queue or exchange with other properties"),
-        Some(_) => Reach::Away("the broker ended the channel over an error"),
-        None => Reach::Away("the broker does not answer"),
+        Some(404) => Reach::Broken("the queue or exchange does not exist on the broker"),
+        Some(403) => Reach::Broken("the broker denied access to the queue or exchange"),
+        Some(405) => Reach::Away("the queue is locked by another connection"),
+        Some(406) => {
+            Reach::Broken("the queue or exchange already exists with different properties")
+        }
+        Some(_) => Reach::Away("the broker closed the channel with an error"),
+        None => Reach::Away("the broker did not respond in time"),
     }
 }

@@ -95,7 +95,7 @@ impl Sink {
             if fault != Fault::Lost {
                 let said = fault.to_string();
                 if self.metrics.set_problem(self.id(), Some(&said)) {
-                    warn!(route = %self.id(), fault = said, "an exchange is not written to");
+                    warn!(route = %self.id(), error = said, "cannot publish to exchange");
                 }
                 self.fabric
                     .reach(self.id(), Direction::Egress, reach_of(&fault));
@@ -114,7 +114,7 @@ impl Sink {
         self.fabric.reach(
             self.id(),
             Direction::Egress,
-            Reach::Away("the gateway stops"),
+            Reach::Away("the gateway is shutting down"),
         );
     }
 
@@ -187,7 +187,9 @@ impl Sink {
         loop {
             let blocked = self.state.borrow_and_update().blocked;
             let now_reach = match blocked {
-                true => Reach::Away("the broker takes no messages for now"),
+                true => Reach::Away(
+                    "the broker has blocked publishing; check its memory and disk alarms",
+                ),
                 false => Reach::Here,
             };
             if reach.replace(now_reach) != Some(now_reach) {
@@ -261,7 +263,7 @@ impl Sink {
                         answers.pending.check_time(now);
                     }
                     if stopping.is_some_and(|until| until <= now) {
-                        debug!(cut = self.unconfirmed.len(), "messages were not confirmed in time");
+                        debug!(remaining = self.unconfirmed.len(), "drain timed out with unconfirmed messages");
                         return Ok(());
                     }
                     if !blocked && late.is_some_and(|late| late <= now) {
@@ -322,7 +324,7 @@ impl Sink {
         let routing_key = match spelled(route, &self.config.filter, &reserved, &envelope, now) {
             Ok(key) => key.into(),
             Err(outcome) => {
-                debug!(route = %route.id, ?outcome, "delivery not published");
+                debug!(route = %route.id, ?outcome, "message not published");
                 settle.settle(outcome);
                 return None;
             }
@@ -409,12 +411,12 @@ impl Sink {
                 }
             }
             Ok(Answer::Refused) => Outcome::Refused(Refusal::LimitExceeded(Some(
-                "the queue takes no more messages".to_owned(),
+                "the broker rejected the message (basic.nack); the queue may be full".to_owned(),
             ))),
             Err(Fault::Unsendable) => {
                 let sent = self.unconfirmed.get(&id);
                 let key = sent.and_then(|it| it.properties.unsendable()).map(Claim);
-                warn!(route = %self.id(), ?key, "metadata cannot be spelled in AMQP 0-9-1");
+                warn!(route = %self.id(), ?key, "message header cannot be encoded in AMQP 0-9-1");
                 Outcome::Dropped(DropCause::BadPayload)
             }
             Err(fault) => return Err(fault),

@@ -94,16 +94,13 @@ impl Source {
             match over {
                 Ok(Over::Stopped) => break,
                 Ok(Over::Halted) => {
-                    self.problem(
-                        "a message cannot be delivered, and the route stops at it",
-                        true,
-                    );
+                    self.problem("stopped at an undeliverable message", true);
                     stop.cancelled().await;
                     break;
                 }
                 Ok(Over::Cancelled) => {
                     self.metrics.consumer_cancelled.add(1);
-                    self.problem("the broker ended the reading of the queue", false);
+                    self.problem("the broker cancelled the consumer", false);
                 }
                 Err(Fault::Lost) => {}
                 Err(fault) => self.failed(&fault),
@@ -116,7 +113,7 @@ impl Source {
         self.fabric.reach(
             self.id(),
             Direction::Ingress,
-            Reach::Away("the gateway stops"),
+            Reach::Away("the gateway is shutting down"),
         );
     }
 
@@ -143,7 +140,7 @@ impl Source {
 
     fn problem(&self, why: &'static str, broken: bool) {
         if self.metrics.set_problem(self.id(), Some(why)) {
-            warn!(route = %self.id(), why, "a queue is not read");
+            warn!(route = %self.id(), reason = why, "cannot consume from queue");
         }
         let reach = match broken {
             true => Reach::Broken(why),
@@ -155,7 +152,7 @@ impl Source {
     fn failed(&self, fault: &Fault) {
         let said = fault.to_string();
         if self.metrics.set_problem(self.id(), Some(&said)) {
-            warn!(route = %self.id(), fault = said, "a queue is not read");
+            warn!(route = %self.id(), error = said, "cannot consume from queue");
         }
         self.fabric
             .reach(self.id(), Direction::Ingress, reach_of(fault));

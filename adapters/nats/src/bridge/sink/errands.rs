@@ -29,7 +29,7 @@ use crate::metrics::{BrokerMetrics, Ended};
 const MAX_ASKED: usize = 4096;
 /// Writes to a bucket that wait for their acknowledgement at once.
 const MAX_PUT: usize = 256;
-const NO_ANSWERS: &str = "the server does not let us receive answers: see nats.inbox_prefix";
+const NO_ANSWERS: &str = "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix";
 
 /// A route whose messages are answered for one by one.
 pub(crate) struct Errands {
@@ -90,7 +90,7 @@ impl Errand {
         let message = match outgoing(&self.config, &self.last, envelope, Instant::now()) {
             Ok(message) => message,
             Err(outcome) => {
-                debug!(route = %self.config.route.id, ?outcome, "delivery not published");
+                debug!(route = %self.config.route.id, ?outcome, "message not published");
                 return outcome;
             }
         };
@@ -160,8 +160,8 @@ impl Errands {
             {
                 if !on_their_way.is_empty() {
                     info!(
-                        cut = on_their_way.len(),
-                        "messages were not answered for in time"
+                        remaining = on_their_way.len(),
+                        "drain timed out with messages awaiting a reply"
                     );
                 }
                 return Err(end.clone());

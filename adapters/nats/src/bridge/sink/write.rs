@@ -26,7 +26,7 @@ use crate::metrics::Ended;
 const BATCH: usize = 256;
 /// Messages that wait for theirs.
 const UNPROVED: usize = 4096;
-const NO_ECHO: &str = "the server does not let us write to ourselves, so no receipt can be had: see nats.inbox_prefix";
+const NO_ECHO: &str = "ack_on = \"receipt\" needs permission to publish and subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix";
 
 /// A route that writes to subjects.
 pub(crate) struct Write {
@@ -78,7 +78,10 @@ impl Write {
                 && (written.is_empty() || *until <= Instant::now())
             {
                 if !written.is_empty() {
-                    info!(batches = written.len(), "messages were not read in time");
+                    info!(
+                        batches = written.len(),
+                        "drain timed out with unconfirmed messages"
+                    );
                 }
                 return Err(end.clone());
             }
@@ -124,7 +127,7 @@ impl Write {
                 }
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
                     if silent.is_some_and(|at| at <= Instant::now()) {
-                        return Err(End::new(Ended::Silent, "the server does not answer"));
+                        return Err(End::new(Ended::Silent, "the server did not respond in time"));
                     }
                     if ripe.is_some_and(|at| at <= Instant::now())
                         && let Some(batch) = written.pop_front()
@@ -207,7 +210,7 @@ fn deny(written: &mut VecDeque<Batch>, subject: &str) {
             .messages
             .extract_if(.., |(to, _)| to.as_str() == subject);
         for (_, settle) in denied {
-            debug!("a message was denied");
+            debug!("publish denied by the server");
             settle.settle(Outcome::Dropped(DropCause::NotAuthorized));
         }
     }

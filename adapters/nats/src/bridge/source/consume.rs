@@ -105,7 +105,7 @@ impl Consume {
         if !wire.facts.inbox {
             return Err(End::broken(
                 Ended::Unfit,
-                "the server does not let us receive answers: see nats.inbox_prefix",
+                "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix",
             ));
         }
         let line = wire.line.clone();
@@ -192,7 +192,7 @@ impl Consume {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.say_again();
                     if pull.is_silent(Instant::now()) {
-                        return Err(End::new(Ended::Silent, "the consumer has gone silent"));
+                        return Err(End::new(Ended::Silent, "the consumer stopped responding"));
                     }
                 }
             }
@@ -245,7 +245,7 @@ impl Consume {
         let crossed = match &message {
             Ok(message) => self.taker.envelope(message, Some(&address), metrics),
             Err(unreadable) => {
-                debug!(why = %unreadable.why, "a message without readable headers");
+                debug!(why = %unreadable.why, "message has invalid headers");
                 Err(DropCause::BadPayload)
             }
         };
@@ -287,7 +287,11 @@ impl Consume {
         let now = Instant::now();
         match verdict {
             Some(Ack::Later(_)) | None if is_last => {
-                debug!(seq, ?result, "a message that was given up is not kept yet");
+                debug!(
+                    seq,
+                    ?result,
+                    "message on its last delivery is not dead-lettered yet"
+                );
                 self.hand.forget(seq);
                 match result {
                     // The route had stopped at it, and goes on.
@@ -302,7 +306,7 @@ impl Consume {
                 debug!(
                     seq,
                     ?result,
-                    "a message waits for its consumer to send it again"
+                    "waiting for the consumer to redeliver message"
                 );
                 self.hand.forget(seq);
                 self.again.expect(seq, delivered, Duration::ZERO, now);
@@ -365,7 +369,7 @@ impl Consume {
             let seq = address.stream_seq;
             warn!(
                 seq,
-                "the consumer does not hear us: a message may come again"
+                "acknowledgement not confirmed, message may be redelivered"
             );
             self.again
                 .expect(seq, address.delivered, Duration::ZERO, now);

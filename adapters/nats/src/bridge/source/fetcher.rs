@@ -49,12 +49,14 @@ impl Fetcher {
             Some(Heard::Notice(Notice::MayNotPublish(subject)))
                 if *subject == *self.next.as_str() =>
             {
-                broken("the server does not let us ask the consumer for messages")
+                broken(
+                    "no permission to pull from the consumer; allow publishing to its CONSUMER.MSG.NEXT subject",
+                )
             }
             Some(Heard::Notice(Notice::MayNotPublish(subject)))
                 if subject.starts_with("$JS.ACK.") =>
             {
-                broken("the server does not let us acknowledge")
+                broken("no permission to acknowledge messages; allow publishing to $JS.ACK.>")
             }
             _ => Ok(()),
         }

@@ -46,7 +46,7 @@ impl<T: Unpin> Future for Call<T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Done<T>> {
         let result = ready!(self.future.as_mut().poll(cx));
         let token = self.token.take();
-        Poll::Ready((token.expect("a call ends once"), result))
+        Poll::Ready((token.expect("future polled after completion"), result))
     }
 }
 

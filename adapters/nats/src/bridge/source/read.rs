@@ -168,7 +168,7 @@ impl Read {
             Ok(message) => message,
             Err(unreadable) => {
                 let Unreadable { subject, why, .. } = &unreadable;
-                debug!(subject = ?Claim(subject), %why, "a message without readable headers");
+                debug!(subject = ?Claim(subject), %why, "message has invalid headers");
                 self.inlet
                     .lose(unreadable.payload.len(), DropCause::BadPayload);
                 return None;
@@ -248,7 +248,7 @@ impl Read {
                     while let Some(message) = reader.try_next() {
                         self.take(message, metrics);
                     }
-                    info!(cut = self.inlet.unfinished(), "messages were not finished in time");
+                    info!(remaining = self.inlet.unfinished(), "drain timed out with messages in flight");
                     self.inlet.abandon();
                     break;
                 }

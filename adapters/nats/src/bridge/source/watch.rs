@@ -71,7 +71,8 @@ impl Watch {
         let mut reader = subscribed.map_err(|_gone| End::LOST)?;
         seat.round_trip(wire).await?;
         let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
-        let filter = filter.map_err(|_| End::broken(Ended::Unfit, "the keys are no subject"))?;
+        let filter = filter
+            .map_err(|_| End::broken(Ended::Unfit, "the watch pattern is not a valid subject"))?;
         let after = seat
             .attend(wire, position(&api, &self.stream, self.seen))
             .await?;
@@ -108,7 +109,7 @@ impl Watch {
                 }
                 () = sleep_until(silent_at.unwrap_or_else(Instant::now)), if silent_at.is_some() => {
                     if pull.is_silent(Instant::now()) {
-                        return Err(End::new(Ended::Silent, "the bucket has gone silent"));
+                        return Err(End::new(Ended::Silent, "the bucket watch stopped responding"));
                     }
                 }
             }
@@ -136,10 +137,14 @@ impl Watch {
             return Ok(());
         };
         if address.consumer_seq != *expected {
-            debug!(expected, got = address.consumer_seq, "a value is missing");
+            debug!(
+                expected,
+                got = address.consumer_seq,
+                "gap in bucket updates"
+            );
             return Err(End::new(
                 Ended::Unfit,
-                "a value was lost on its way, and is read again",
+                "missed a bucket update; restarting the watch",
             ));
         }
         *expected += 1;

@@ -69,9 +69,9 @@ fn nats_12_a_subject_promises_nothing() {
     assert_eq!(source(lossy(), from("tele.>")), None);
     says(
         source(route(Pattern::Push, AtLeastOnce, Receipt), from("a")),
-        "nobody keeps",
+        "core NATS does not",
     );
-    says(source(lossy(), from("a..b")), "no server takes");
+    says(source(lossy(), from("a..b")), "not a valid subscription");
     for system in [">", "$SYS.>", "$JS.API.>", "*.>", "*.*", "_INBOX.*"] {
         says(source(lossy(), from(system)), "allow_system");
     }
@@ -87,8 +87,11 @@ fn nats_12_a_subject_promises_nothing() {
         sink(broker(), route(pattern, delivery, ack_on), Target::Subject)
     };
     assert_eq!(to(Pattern::Pull, AtMostOnce, Receipt), None);
-    says(to(Pattern::Pull, AtLeastOnce, Receipt), "nobody keeps");
-    says(to(Pattern::Pull, AtMostOnce, Accepted), "no more");
+    says(
+        to(Pattern::Pull, AtLeastOnce, Receipt),
+        "core NATS does not",
+    );
+    says(to(Pattern::Pull, AtMostOnce, Accepted), "only confirms");
 }
 
 #[test]
@@ -106,17 +109,17 @@ fn nats_12_a_consumer_that_would_lose_messages_is_refused() {
         from(|it| it.ack_wait = Some(Duration::from_millis(1999))),
         "outside 2000..",
     );
-    says(from(|it| it.max_deliver = Some(4)), "below 5");
+    says(from(|it| it.max_deliver = Some(4)), "at least 5");
     assert_eq!(from(|it| it.max_deliver = Some(-1)), None);
-    says(from(|it| it.stream = "a.b".into()), "no server takes");
+    says(from(|it| it.stream = "a.b".into()), "a name must be");
     says(
         from(|it| it.stream_subjects = vec![subject("a")]),
-        "passive",
+        "requires provision",
     );
     let fan_out = route(Pattern::Publish, AtLeastOnce, Sent);
     says(
         source(fan_out, Origin::Stream(StreamOrigin::new("A", "b"))),
-        "at-least-once needs",
+        "at-least-once delivery requires",
     );
 }
 
@@ -134,7 +137,7 @@ fn reconciled_4_a_stream_gives_accepted_and_stored_only_where_stated() {
     assert_eq!(to(broker(), Accepted), None);
     says(to(broker(), Stored), "sync_always");
     assert_eq!(to(synced(), Stored), None);
-    says(to(synced(), Processed), "processes none");
+    says(to(synced(), Processed), "cannot confirm processing");
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn nats_8_secrets_stay_off_the_network() {
         refusal(broker, Vec::new(), Vec::new())
     };
     let token = || Auth::Token(Secret::File("token".into()));
-    says(with("nats://hub", token()), "without TLS");
+    says(with("nats://hub", token()), "unencrypted");
     assert_eq!(with("tls://hub", token()), None);
     assert_eq!(with("nats://127.0.0.1", token()), None);
     // The seed never leaves this process.
@@ -184,5 +187,5 @@ fn buckets_are_named_as_servers_allow() {
         sink(broker(), route(Pattern::Pull, AtLeastOnce, Accepted), to)
     };
     assert_eq!(put("cfg-1_a"), None);
-    says(put("cfg.1"), "a bucket is named");
+    says(put("cfg.1"), "a bucket name");
 }

@@ -44,7 +44,7 @@ pub(crate) enum ApiError {
         number: u64,
         description: Box<str>,
     },
-    #[error("the answer cannot be read")]
+    #[error("invalid JetStream API response")]
     Malformed,
 }
 
@@ -60,18 +60,22 @@ impl From<ApiError> for End {
         let end = match &error {
             ApiError::Unsent(Unsent::Ended) => return Self::LOST,
             ApiError::Unsent(Unsent::Denied) => {
-                Self::broken(Ended::Unfit, "the server does not let us use JetStream")
+                Self::broken(Ended::Unfit, "no permission to use the JetStream API")
             }
-            ApiError::Unsent(Unsent::Nobody) => {
-                Self::new(Ended::Unfit, "no JetStream answers here")
+            ApiError::Unsent(Unsent::Nobody) => Self::new(
+                Ended::Unfit,
+                "JetStream is unavailable; check that it is enabled for the account and domain",
+            ),
+            ApiError::Unsent(_) => {
+                Self::new(Ended::Silent, "the JetStream API did not respond in time")
             }
-            ApiError::Unsent(_) => Self::new(Ended::Silent, "JetStream does not answer"),
-            _ if error.is(code::NO_STREAM) => Self::new(Ended::Unfit, "there is no such stream"),
-            _ if error.is(code::NO_CONSUMER) => {
-                Self::new(Ended::Unfit, "the stream has no such consumer")
-            }
+            _ if error.is(code::NO_STREAM) => Self::new(Ended::Unfit, "the stream does not exist"),
+            _ if error.is(code::NO_CONSUMER) => Self::new(
+                Ended::Unfit,
+                "the consumer does not exist; create it or set provision = \"ensure\"",
+            ),
             ApiError::Refused { .. } | ApiError::Malformed => {
-                Self::new(Ended::Unfit, "JetStream refuses what the route needs")
+                Self::new(Ended::Unfit, "a JetStream API request failed")
             }
         };
         end.saying(&error.to_string())

@@ -32,7 +32,7 @@ pub(crate) struct Bound {
 pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Result<Bound, End> {
     if origin.filters.len() > 1 && !facts.is_at_least(2, 10) {
         // Measured with 2.9.10: it takes the consumer, forgets the filters, and delivers the whole stream.
-        let why = "this server ignores several filter_subjects and would deliver the whole stream: it needs 2.10";
+        let why = "multiple filter subjects require NATS 2.10 or later";
         return Err(End::broken(Ended::Unfit, why).saying(&facts.version));
     }
     let StreamOrigin {
@@ -48,7 +48,7 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
     let (there, made) = match found {
         Ok(there) => (there, false),
         Err(error) if error.is(code::NO_CONSUMER) && origin.provision != Provision::Passive => {
-            info!(stream, consumer, "the consumer is made");
+            info!(stream, consumer, "creating consumer");
             (create(api, origin, wanted.clone()).await?, true)
         }
         Err(error) => return Err(error.into()),
@@ -60,16 +60,16 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         // Ours, seconds old, and wrong: whoever used it would get what nobody asked for.
         let what = format!("CONSUMER.DELETE.{stream}.{consumer}");
         if let Err(error) = api.ask(&what, &json!({})).await {
-            warn!(%error, stream, consumer, "a consumer that the server made differently stays");
+            warn!(%error, stream, consumer, "failed to delete consumer that was created with the wrong configuration");
         }
     } else if origin.provision == Provision::Update {
-        info!(stream, consumer, difference, "the consumer is changed");
+        info!(stream, consumer, difference, "updating consumer");
         let changed = put(api, origin, &changed(&there, &wanted, origin)).await?;
         if self::difference(&wanted, config(&changed), origin).is_none() {
             return bound(origin, config(&changed));
         }
     }
-    let why = "the consumer is not as the route asks for";
+    let why = "the consumer's configuration does not match the route";
     Err(End::broken(Ended::Unfit, why).saying(&difference))
 }
 
@@ -181,7 +181,7 @@ async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), End> {
     let there = match found {
         Ok(there) => there,
         Err(error) if error.is(code::NO_STREAM) => {
-            info!(stream, ?subjects, "the stream is made");
+            info!(stream, ?subjects, "creating stream");
             let request = json!({
                 "name": stream,
                 "subjects": subjects,
@@ -196,7 +196,7 @@ async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), End> {
     };
     let has = config(&there).get("subjects");
     if has != Some(&json!(subjects)) {
-        let why = "the stream takes other subjects than the route asks for";
+        let why = "the stream's subjects do not match stream_subjects";
         let detail = has.map_or_else(String::new, ToString::to_string);
         return Err(End::broken(Ended::Unfit, why).saying(&detail));
     }
@@ -206,7 +206,7 @@ async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), End> {
 /// The first thing that is not as asked for, in words.
 fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -> Option<String> {
     if has.get("deliver_subject").is_some_and(|it| it != "") {
-        return Some("it pushes, and nothing could hold it back".to_owned());
+        return Some("it is a push consumer, but the route needs a pull consumer".to_owned());
     }
     let filters = |config: &dyn Fn(&str) -> Option<Value>| -> Vec<String> {
         let many = config("filter_subjects").and_then(|it| serde_json::from_value(it).ok());
@@ -220,14 +220,14 @@ fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -
     let wants_filters = filters(&|key| wanted.get(key).cloned());
     if has_filters != wants_filters {
         return Some(format!(
-            "it picks {has_filters:?} and not {wants_filters:?}"
+            "filter subjects are {has_filters:?}, expected {wants_filters:?}"
         ));
     }
     for (key, value) in wanted {
         let same = key.starts_with("filter_subject") || has.get(key) == Some(value);
         if !same {
             let has = has.get(key).unwrap_or(&Value::Null);
-            return Some(format!("{key} is {has} and not {value}"));
+            return Some(format!("{key} is {has}, expected {value}"));
         }
     }
     let pending = has.get("max_ack_pending").and_then(Value::as_i64);
@@ -236,8 +236,8 @@ fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -
     }
     let (pending, needs) = (pending.unwrap_or(0), origin.batch.min(origin.in_flight));
     Some(match origin.in_flight {
-        1 => format!("max_ack_pending is {pending}, and the order of the stream needs 1"),
-        _ => format!("max_ack_pending is {pending}, below the batch of {needs}"),
+        1 => format!("max_ack_pending is {pending}, but ordered delivery requires 1"),
+        _ => format!("max_ack_pending is {pending}, below the batch size of {needs}"),
     })
 }
 
@@ -249,7 +249,7 @@ fn bound(origin: &StreamOrigin, has: &Value) -> Result<Bound, End> {
     let (ack_wait, longest_wait) = (wait(waits.clone().min()), wait(waits.max()));
     if ack_wait < Duration::from_secs(1) {
         // We could not say often enough that we are still at it.
-        let why = "the consumer sends a message again after less than a second";
+        let why = "the consumer's ack_wait and backoff intervals must be at least 1 s";
         return Err(End::broken(Ended::Unfit, why));
     }
     let max_deliver = has.get("max_deliver").and_then(Value::as_u64);
@@ -292,12 +292,16 @@ pub(crate) async fn watch(
     if has.and_then(Value::as_str) != Some(filter.as_str()) {
         return Err(End::broken(
             Ended::Unfit,
-            "the server ignores the keys that are watched",
+            "the server did not apply the key filter of the bucket watch",
         ));
     }
     let name = made.get("name").and_then(Value::as_str);
-    let name =
-        name.ok_or_else(|| End::new(Ended::Unfit, "the server made a consumer without a name"))?;
+    let name = name.ok_or_else(|| {
+        End::new(
+            Ended::Unfit,
+            "the server created a consumer but returned no name for it",
+        )
+    })?;
     Ok(Bound {
         stream: stream.into(),
         name: name.into(),
@@ -339,11 +343,11 @@ mod tests {
             (json!({ "ack_policy": "all" }), "ack_policy"),
             (
                 json!({ "ack_policy": "explicit", "filter_subject": "a" }),
-                "picks",
+                "filter subjects",
             ),
             (
                 json!({ "ack_policy": "explicit", "deliver_subject": "d" }),
-                "pushes",
+                "push consumer",
             ),
             (
                 json!({ "ack_policy": "explicit", "max_ack_pending": 10 }),

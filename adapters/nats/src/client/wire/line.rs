@@ -59,15 +59,15 @@ impl Outgoing {
 /// Why a message was not written, or an answer did not come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unsent {
-    #[error("the message is larger than the server takes")]
+    #[error("the message exceeds the server's max_payload")]
     TooLarge,
-    #[error("the server does not let us write there")]
+    #[error("no permission to publish to the subject")]
     Denied,
-    #[error("nobody subscribes there")]
+    #[error("no responders")]
     Nobody,
-    #[error("no answer came in time")]
+    #[error("the request timed out")]
     TimedOut,
-    #[error("the connection ended")]
+    #[error("the connection was closed")]
     Ended,
 }
 
@@ -236,7 +236,7 @@ impl Line {
     pub(crate) async fn flush(&self) {
         let flushed = timeout(self.0.answer_timeout, self.0.client.flush()).await;
         if !matches!(flushed, Ok(Ok(()))) {
-            debug!("not everything could be written");
+            debug!("failed to flush connection");
         }
     }
 }

@@ -98,7 +98,7 @@ impl Reader {
                 }
                 Parting::Counts { line, last } => {
                     if self.messages.unsubscribe_after(*last).await.is_err() {
-                        debug!("the connection ended before its subscription");
+                        debug!("failed to unsubscribe: connection closed");
                     }
                     self.parting = Parting::Waits {
                         line: line.clone(),
@@ -152,7 +152,7 @@ impl Reader {
     /// Unsubscribes at once. The library forgets the subscription before the server has heard of it, so what is on its way is lost.
     pub(crate) async fn leave(&mut self) {
         if self.messages.drain().await.is_err() {
-            debug!("the connection ended before its subscription");
+            debug!("failed to unsubscribe: connection closed");
         }
         self.parting = Parting::Gone;
     }

@@ -31,7 +31,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let code = match &caller {
             Some(_) => SaslCode::Ok,
             None => {
-                info!(from = %self.from, "a login failed");
+                info!(from = %self.from, "authentication failed");
                 self.refused(Refusal::NotAuthenticated);
                 let from = self.from.ip();
                 self.host.gate.login_failed(from, Instant::now());
@@ -46,13 +46,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.open_until = None;
         self.container_id = Some(open.container_id.clone());
         if self.host.fabric.pressure().refuses_sessions() {
-            return self.no_room("the gateway is short of memory");
+            return self.no_room("the gateway is low on memory; try again later");
         }
         let caller = self.caller.get_or_insert_with(Caller::anonymous).clone();
         if !caller.principal.is_anonymous() {
             self.place = self.host.gate.principal(&caller.principal);
             if self.place.is_none() {
-                return self.no_room("too many connections of this client");
+                return self.no_room("too many connections for this user");
             }
         }
         debug!(principal = %caller.principal, claimed_id = ?Claim(&open.container_id), "open");

@@ -17,7 +17,7 @@ use crate::amqp10::state::LinkId;
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn on_attach(&mut self, link: LinkId, attach: Box<Attach>) {
         if self.stops {
-            let error = ErrorBody::new(Condition::DetachForced, "the gateway stops");
+            let error = ErrorBody::new(Condition::DetachForced, "the gateway is shutting down");
             return self.connection.refuse(link, error);
         }
         let Some(caller) = &self.caller else { return };
@@ -92,8 +92,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn give_over(&mut self) {
         for (link, by) in self.openings.taken_over() {
             // A client that came back, or somebody with its login: whoever looks has to tell. [weida S8-35]
-            info!(from = %self.from, %by, "a link is taken over by another connection");
-            let why = "another connection took the link over";
+            info!(from = %self.from, %by, "link taken over by another connection");
+            let why = "link was taken over by another connection";
             let error = ErrorBody::new(Condition::Stolen, why);
             self.connection.detach(link, Some(error));
         }

@@ -26,7 +26,7 @@ impl Connection {
                 self.end(
                     channel,
                     Condition::UnattachedHandle,
-                    "nothing is attached there",
+                    "no link is attached to this handle",
                 );
                 return;
             }
@@ -59,7 +59,7 @@ impl Connection {
             return;
         };
         if !session.transferred(part.len()) {
-            let why = "more frames than the session window";
+            let why = "transfer exceeds the session's incoming-window";
             return self.end(channel, Condition::WindowViolation, why);
         }
         if !self.full {
@@ -69,7 +69,7 @@ impl Connection {
         let link = LinkId { channel, handle };
         let taken = match session.links.get_mut(&handle) {
             None => {
-                let why = "nothing is attached there";
+                let why = "no link is attached to this handle";
                 return self.end(channel, Condition::UnattachedHandle, why);
             }
             Some(other @ (Link::Ending | Link::Asked { .. } | Link::Out(_))) => {
@@ -79,7 +79,7 @@ impl Connection {
                 if matches!(other, Link::Ending) {
                     return;
                 }
-                let why = "this link brings no messages";
+                let why = "received a transfer on a link where the peer is the receiver";
                 Err(Broken(Condition::NotAllowed, why))
             }
             Some(Link::In(incoming)) => {
@@ -88,12 +88,12 @@ impl Connection {
                 {
                     let expected = session.next_delivery.replace(id.wrapping_add(1));
                     if expected.is_some_and(|expected| expected != id) {
-                        let why = "delivery numbers with a gap";
+                        let why = "delivery-id is not consecutive";
                         return self.end(channel, Condition::InvalidField, why);
                     }
                 }
                 if transfer.more && held.saturating_add(part.len()) > self.terms.max_partial_bytes {
-                    let why = "too many messages at once that have not come whole";
+                    let why = "incomplete multi-frame messages exceed the buffer limit";
                     Err(Broken(Condition::ResourceLimitExceeded, why))
                 } else {
                     incoming.take(transfer, part)

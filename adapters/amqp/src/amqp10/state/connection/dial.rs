@@ -227,7 +227,7 @@ impl Connection {
             Ok(Some(_)) | Err(_) => {
                 return Err(Violation {
                     condition: Condition::FramingError,
-                    why: "it does not speak AMQP 1.0 with a login",
+                    why: "the broker does not support AMQP 1.0 with SASL",
                 });
             }
         }
@@ -242,7 +242,7 @@ impl Connection {
     pub(super) fn login_back(&mut self, frame: &Frame) -> Result<bool, Violation> {
         let strange = Violation {
             condition: Condition::FramingError,
-            why: "a login in another order, or one that asks for more",
+            why: "unexpected SASL frame; challenges are not supported",
         };
         let said = SaslFrame::decode(&frame.body).map_err(|_| strange)?;
         let Some(dialled) = &mut self.dialled else {
@@ -261,7 +261,7 @@ impl Connection {
                     self.phase = Phase::Judged;
                     return Ok(true);
                 }
-                let why = "it does not offer our mechanism";
+                let why = "the broker does not offer the configured SASL mechanism";
                 (Condition::UnauthorizedAccess, why)
             }
             (Phase::Judged, SaslFrame::Outcome(SaslCode::Ok)) => {
@@ -270,12 +270,13 @@ impl Connection {
                 return Ok(true);
             }
             (Phase::Judged, SaslFrame::Outcome(SaslCode::Auth)) => {
-                let why = "it does not know us, or not with this proof";
+                let why = "the broker rejected the credentials";
                 (Condition::UnauthorizedAccess, why)
             }
-            (Phase::Judged, SaslFrame::Outcome(_)) => {
-                (Condition::InternalError, "it cannot check our login now")
-            }
+            (Phase::Judged, SaslFrame::Outcome(_)) => (
+                Condition::InternalError,
+                "authentication failed with a system error on the broker",
+            ),
             _ => return Err(strange),
         };
         self.phase = Phase::Over;
@@ -302,15 +303,17 @@ impl Connection {
                 Ok(())
             }
             (Phase::Awaiting, Performative::Open(open)) => self.on_open(open),
-            (Phase::Awaiting, _) => Err(not_now("something before open")),
-            (_, Performative::Open(_)) => Err(not_now("a second open")),
+            (Phase::Awaiting, _) => Err(not_now("the first frame must be open")),
+            (_, Performative::Open(_)) => Err(not_now("duplicate open frame")),
             (_, Performative::Begin(begin)) => {
                 let asked = begin.remote_channel.unwrap_or(u16::MAX);
                 let dialled = self.dialled.as_mut();
                 let ours = dialled.and_then(|it| it.sessions.get_mut(&asked));
                 let ours = ours.filter(|it| it.channel.is_none());
                 let (Some(ours), Some(session)) = (ours, self.sessions.get_mut(&asked)) else {
-                    return Err(not_now("a session that nobody began"));
+                    return Err(not_now(
+                        "received begin for a session that was not requested",
+                    ));
                 };
                 ours.channel = Some(channel);
                 session.answered(&begin);
@@ -322,7 +325,7 @@ impl Connection {
                 let Some(ours) = ours.map(|(channel, _)| *channel) else {
                     return Err(Violation {
                         condition: Condition::NotAllowed,
-                        why: "a frame on a channel without a session",
+                        why: "received a frame on a channel that has no session",
                     });
                 };
                 self.on_our_session(ours, other, part)
@@ -396,7 +399,7 @@ impl Connection {
                 if *name == attach.name && *role == attach.role)
         });
         let Some(handle) = asked.map(|(handle, _)| *handle) else {
-            let why = "nobody asked for this link";
+            let why = "received attach for a link that was not requested";
             return self.end(channel, Condition::NotAllowed, why);
         };
         ours.handles.retain(|_, it| *it != handle);

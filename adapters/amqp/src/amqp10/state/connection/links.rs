@@ -14,18 +14,18 @@ impl Connection {
         if handle > self.terms.handle_max {
             return Err(Violation {
                 condition: Condition::FramingError,
-                why: "a handle above handle-max",
+                why: "handle exceeds handle-max",
             });
         }
         let Some(session) = self.sessions.get_mut(&channel) else {
             return Ok(());
         };
         if session.links.contains_key(&handle) {
-            self.end(channel, Condition::HandleInUse, "the handle is attached");
+            self.end(channel, Condition::HandleInUse, "handle is already in use");
             return Ok(());
         }
         if handle > session.peer_handle_max {
-            let why = "the handle is above your own handle-max";
+            let why = "handle exceeds the handle-max in your begin frame";
             self.end(channel, Condition::NotAllowed, why);
             return Ok(());
         }
@@ -38,7 +38,7 @@ impl Connection {
         let older = session.links.iter().find(|(_, link)| same(link));
         if let Some(handle) = older.map(|(handle, _)| *handle) {
             let older = LinkId { channel, handle };
-            let why = "another attach took the link over";
+            let why = "link was taken over by another attach with the same name";
             self.detach(older, Some(ErrorBody::new(Condition::Stolen, why)));
         }
         let asked = Link::Asked {
@@ -185,7 +185,7 @@ impl Connection {
             None => self.end(
                 channel,
                 Condition::UnattachedHandle,
-                "nothing is attached there",
+                "no link is attached to this handle",
             ),
             Some(Link::Ending) => {}
             Some(_) => {

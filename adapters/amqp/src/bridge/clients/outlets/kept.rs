@@ -34,7 +34,7 @@ impl Outflow {
                     }
                     Ok(None) => break,
                     Err(error) => {
-                        warn!(route = %self.config.route.id, %error, "what a link left cannot be read now");
+                        warn!(route = %self.config.route.id, %error, "failed to load messages of a closed durable link, retrying");
                         sleep(RETRY).await;
                         break;
                     }
@@ -70,7 +70,7 @@ impl Outflow {
                 self.died.notified().await;
                 continue;
             };
-            warn!(route = %self.config.route.id, %cause, "no client takes a message");
+            warn!(route = %self.config.route.id, %cause, "message could not be delivered to any client");
             match self.fabric.bury(owed.envelope.clone(), cause).await {
                 // Kept, or ended as the route says.
                 Ok(Outcome::DeadLettered(_) | Outcome::Dropped(_)) => {
@@ -78,7 +78,7 @@ impl Outflow {
                 }
                 // The route is ending: whoever finds it in the store next has it.
                 Err(error) if error.retry() == Retry::Pointless => {
-                    warn!(%error, "a dead message stays in the store");
+                    warn!(%error, "failed to dead-letter message, leaving it in the store");
                 }
                 // The route had stopped at it, and an operator let it go on.
                 Ok(_) | Err(_) => self.give_back(owed.afresh(), Instant::now()),

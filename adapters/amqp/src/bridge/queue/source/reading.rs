@@ -110,7 +110,7 @@ impl<'a> Reading<'a> {
                     channel.cancel(&self.consumer).await?;
                 }
                 () = sleep_until(stopping.unwrap_or(due)), if stopping.is_some() => {
-                    debug!(cut = self.window.flying(), "deliveries were not settled in time");
+                    debug!(remaining = self.window.flying(), "drain timed out with unacknowledged messages");
                     return Ok(Over::Stopped);
                 }
                 Some((tag, end)) = self.flights.next(), if !self.flights.is_empty() => {
@@ -242,7 +242,7 @@ impl<'a> Reading<'a> {
             _ => source.attempts.before(&held.message) + 1,
         };
         let id = source.id().clone();
-        warn!(route = %id, %cause, attempts, "a message cannot be delivered");
+        warn!(route = %id, %cause, attempts, "message is undeliverable");
         match &source.config.dead_letter {
             DeadLetter::Route => {
                 let buried = source.fabric.bury(source.remains(&held.message), cause);

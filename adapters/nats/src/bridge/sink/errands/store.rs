@@ -43,7 +43,7 @@ impl Errand {
             let window = to.duplicate_window;
             attempt = self.tries.begin(envelope, window, began);
             if attempt.is_none() && !to.retry_beyond_window {
-                debug!("a repetition would come too late for the stream to see that it is one");
+                debug!("not retrying publish: the stream's duplicate window would expire");
                 return Outcome::Indeterminate;
             }
         }
@@ -61,7 +61,7 @@ impl Errand {
                 }
             }
             Err(error) => {
-                debug!(%error, "the stream did not take a message");
+                debug!(%error, "publish to stream failed");
                 match error {
                     ApiError::Unsent(Unsent::Nobody) => {
                         Box::pin(self.unanswered(api, &subject)).await
@@ -98,7 +98,9 @@ impl Errand {
         };
         Outcome::Refused(match is_none {
             true => Refusal::UnknownEndpoint,
-            false => Refusal::LimitExceeded(Some("nobody answers for the stream".to_owned())),
+            false => Refusal::LimitExceeded(Some(
+                "the stream is not responding; it may have no leader".to_owned(),
+            )),
         })
     }
 }

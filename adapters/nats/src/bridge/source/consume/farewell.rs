@@ -60,7 +60,7 @@ impl Consume {
                             reader.leave().await;
                         }
                         let unfinished = self.hand.unfinished();
-                        info!(given_back = unfinished.len(), "messages were not finished in time");
+                        info!(returned = unfinished.len(), "drain timed out with messages in flight");
                         end_requests(desk).await;
                         for seq in unfinished {
                             let waits = self.inlet.take_back(|waits| *waits == seq).is_some();
@@ -141,6 +141,6 @@ async fn end_requests(desk: &Desk) {
         timeout(LAST_WORDS, desk.api.ask(&about, &nothing)).await,
         Ok(Ok(_))
     ) {
-        debug!("the consumer does not answer");
+        debug!("consumer did not respond during shutdown");
     }
 }

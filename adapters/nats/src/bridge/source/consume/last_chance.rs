@@ -114,7 +114,7 @@ impl Consume {
             Found::One(seq, Ok(Some(message))) => self.keep_aside(seq, message, metrics),
             Found::One(seq, Ok(None)) => self.again.found(seq),
             Found::One(seq, Err(error)) => {
-                debug!(%error, seq, "a message that was given up cannot be read");
+                debug!(%error, seq, "failed to fetch message that reached max_deliver");
                 self.again.missed(seq, now);
             }
         }
@@ -170,7 +170,7 @@ pub(super) fn announced(
     let advisory: Json = serde_json::from_slice(&advisory.ok()?.payload).ok()?;
     let number = |key| advisory.get(key).and_then(Json::as_u64);
     let seq = number("stream_seq")?;
-    warn!(stream = %bound.stream, seq, "the consumer has given a message up");
+    warn!(stream = %bound.stream, seq, "message reached max_deliver");
     Some((seq, number("deliveries").unwrap_or(1)))
 }
 
@@ -201,7 +201,7 @@ async fn before(
     let places = left_behind(api, stream, filters, number("/delivered/stream_seq")).await?;
     if !places.is_empty() {
         let messages = places.len();
-        warn!(%stream, messages, "the consumer has given messages up while nobody listened");
+        warn!(%stream, messages, "found messages that reached max_deliver while the route was disconnected");
     }
     Ok(Some(places))
 }

@@ -58,14 +58,14 @@ pub(super) async fn find(api: &Api, bound: &Bound) -> Vec<Result<Incoming, Unrea
             Ok(Some(kept)) => kept,
             Ok(None) => continue,
             Err(error) => {
-                debug!(%error, "the messages in question cannot be looked at");
+                debug!(%error, "failed to check stream messages for malformed headers");
                 return found;
             }
         };
         if kept.readable {
             continue;
         }
-        warn!(%stream, seq, "a message with malformed headers ended the connection");
+        warn!(%stream, seq, "message with malformed headers caused a disconnect");
         // Acknowledgements go by the place in the stream; the other numbers only inform.
         let reply = format!("$JS.ACK.{stream}.{consumer}.1.{seq}.{seq}.0.0");
         let reply = Some(reply.into());

@@ -75,7 +75,7 @@ impl Read {
         while reader.try_next().is_some() {
             again += 1;
         }
-        debug!(again, "the subscription moved to another server");
+        debug!(duplicates = again, "subscription moved to another server");
     }
 
     /// Takes a message that came there, and those behind it; with none it was the last one.
