@@ -1,17 +1,20 @@
-//! AMQP for the weida gateway. Two protocols share the name, so this crate has a tree for each. Toward brokers 1.0 dials and
-//! counts with the code of 0-9-1, and its feature brings that one along.
+//! The AMQP adapter of the weida gateway.
 //!
-//! | Question | Where | Feature |
+//! | Module | Feature | Provides |
 //! | --- | --- | --- |
-//! | Existing brokers over 0-9-1 (RabbitMQ), dialled | [`amqp091`] | `amqp091` |
-//! | AMQP 1.0 clients that dial us | [`amqp10`] | `amqp10-listen` |
-//! | Existing brokers over 1.0, dialled | [`amqp10::client`] | `amqp10` |
-//! | Routes, names, headers, what an outcome means | `bridge` | |
-//! | What does it say about itself? | [`metrics`] | |
+//! | [`amqp091`] | `amqp091` | an AMQP 0-9-1 client for RabbitMQ |
+//! | [`amqp10::client`] | `amqp10` | a client for AMQP 1.0 brokers; enables the other two features |
+//! | [`amqp10`] | `amqp10-listen` | a listener for AMQP 1.0 clients |
+//! | [`metrics`] | | counters and gauges |
 //!
-//! It sees weida only as a [`weida_bridge::Fabric`].
+//! All features are enabled by default. The adapter exchanges messages with the gateway through the
+//! [`weida_bridge::Fabric`] trait. See `docs/protocols/amqp.md` in the repository for delivery
+//! guarantees and limitations.
 //!
-//! # A queue into weida
+//! # Example
+//!
+//! Consume the queue `orders` and pass each message to a route. A delivery is acknowledged only
+//! after the route reports its outcome.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -1,17 +1,17 @@
-//! NATS for the weida gateway: routes to and from existing servers, core subjects and JetStream.
+//! The NATS adapter of the weida gateway. It connects to NATS servers as a client and supports core
+//! subjects, request-reply, JetStream streams and key-value buckets.
 //!
-//! It sees weida only as a [`weida_bridge::Fabric`]. It dials servers and is none itself: `protocol = "nats"` under
-//! `[[listen]]` is refused by the gateway.
+//! - [`client`] configures and runs the connections. It requires the default `client` feature.
+//! - [`codec`] encodes and decodes the NATS protocol without I/O.
+//! - [`metrics`] holds connection status and counters.
 //!
-//! | Question | Where |
-//! | --- | --- |
-//! | Existing servers, dialled | [`client`] |
-//! | Which bytes? | [`codec`]: subjects and headers. Its framing serves tests and tools, the connections are those of async-nats |
-//! | When is a consumer asked, and what is it told? | `state` |
-//! | Routes, names, acknowledgements across weida | `bridge` |
-//! | What does it say about itself? | [`metrics`] |
+//! See `docs/protocols/nats.md` in the repository for delivery guarantees and limitations.
 //!
-//! # A stream into weida
+//! # Example
+//!
+//! Read the stream `ORDERS` through the durable consumer `weida`. The adapter exchanges messages
+//! with the gateway through the [`weida_bridge::Fabric`] trait; this example uses an in-memory
+//! implementation.
 //!
 //! ```no_run
 //! # #[cfg(feature = "client")]
@@ -52,7 +52,7 @@
 //!     ..ConnectorConfig::default()
 //! };
 //! NatsConnector::new(config, Arc::new(fabric))?.run(stop).await?;
-//! println!("{} orders came", orders.seen());
+//! println!("received {} orders", orders.seen());
 //! # Ok(()) }
 //! ```
 
