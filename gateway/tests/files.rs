@@ -385,32 +385,19 @@ fn the_recipes_of_the_cookbook_are_good() {
     assert!(read >= 14, "{read}");
 }
 
-/// So is the one of the chapter on AMQP, beside a weida listener.
+/// The examples of the AMQP guide form one valid configuration.
 #[test]
 fn the_example_of_the_chapter_on_amqp_is_good() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/amqp.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let (_, rest) = page.split_once("```toml\n").unwrap();
-    let (text, _) = rest.split_once("```").unwrap();
+    let blocks = page.split("```toml\n").skip(1);
+    let text: String = blocks
+        .map(|rest| rest.split_once("```").unwrap().0)
+        .collect();
     let folder = tempfile::tempdir().unwrap();
     for name in ["rabbit.password", "bus.password"] {
         write_secret(&folder.path().join(name), "s3cret");
     }
-    let text = text.replace("sha256:HEX", &format!("sha256:{}", "ab".repeat(32)));
-    let text = format!(
-        r#"{text}
-[gateway]
-data_dir = "data"
-[[listen]]
-name = "weida"
-protocol = "weida"
-bind = "127.0.0.1:7443"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
-publish = ["/events"]
-"#
-    );
     let report = report(folder.path(), &text);
     assert!(report.findings().is_empty(), "{}", report.to_text(false));
 }

@@ -155,19 +155,21 @@ dead_letter = {{ to = "broker" }}
     assert_eq!(dead(listener, ""), ["E057"]);
 }
 
-/// What the documentation shows first can be used as it is.
+/// The examples of the NATS guide form one valid configuration.
 #[test]
 fn the_example_of_the_documentation_is_good() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/nats.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let (_, rest) = page.split_once("```toml\n").unwrap();
-    let (example, _) = rest.split_once("```").unwrap();
+    let blocks = page.split("```toml\n").skip(1);
+    let example: String = blocks
+        .map(|rest| rest.split_once("```").unwrap().0)
+        .collect();
     let folder = tempfile::tempdir().unwrap();
     let creds = folder.path().join("gateway.creds");
     std::fs::write(&creds, "a token and a seed\n").unwrap();
     std::fs::set_permissions(&creds, std::fs::Permissions::from_mode(0o600)).unwrap();
     let file = folder.path().join("gateway.toml");
-    std::fs::write(&file, format!("{BASE}{example}")).unwrap();
+    std::fs::write(&file, example).unwrap();
     let input = Input {
         file,
         allow_overcommit: true,
