@@ -354,13 +354,13 @@ impl Meta {
 #[non_exhaustive]
 pub enum MetaError {
     /// One entry too many.
-    #[error("more than {max_entries} metadata entries")]
+    #[error("the message has more than {max_entries} headers")]
     TooMany {
         /// The bound.
         max_entries: usize,
     },
     /// Too many bytes in names and values.
-    #[error("{got_bytes} bytes of metadata, at most {max_bytes} cross a route")]
+    #[error("the message has {got_bytes} bytes of headers; the limit is {max_bytes}")]
     TooLarge {
         /// What it would be with the new entry.
         got_bytes: usize,
@@ -516,10 +516,10 @@ pub enum Looped {
 #[non_exhaustive]
 pub enum ViaError {
     /// Not a comma list of 16 lower-case hex digits each.
-    #[error("not a list of gateway ids")]
+    #[error("invalid list of gateway IDs")]
     Malformed,
     /// More gateways than any message may pass.
-    #[error("more than {max} gateways passed")]
+    #[error("the message passed through more than {max} gateways")]
     TooLong {
         /// The bound.
         max: usize,

@@ -334,7 +334,7 @@ pub enum FabricErrorKind {
     #[error("the destination is not connected")]
     NotConnected,
     /// The destination as a whole is away; waiting for it is no failed attempt [reconciled R8].
-    #[error("the destination is away")]
+    #[error("the destination is unavailable")]
     Away,
     /// The attempt took longer than its bound.
     #[error("the attempt timed out")]
@@ -346,7 +346,7 @@ pub enum FabricErrorKind {
     #[error("the configuration does not allow this")]
     Configuration,
     /// A fault of ours.
-    #[error("internal fault")]
+    #[error("internal error")]
     Internal,
 }
 

@@ -202,7 +202,7 @@ impl Ledger {
 /// ledger.born(5);
 /// ```
 #[derive(Debug)]
-#[must_use = "a message that is born has to end"]
+#[must_use = "every received message must be recorded with an outcome"]
 pub struct Life {
     ledger: Arc<Ledger>,
     bytes: u64,
@@ -356,7 +356,7 @@ impl Drop for Life {
             // An unwinding thread has said what is wrong already, and a second panic would abort the process.
             debug_assert!(
                 std::thread::panicking(),
-                "a message of route {} was forgotten: no path ended it",
+                "a message of route {} was dropped without recording its outcome",
                 self.ledger.route
             );
         }

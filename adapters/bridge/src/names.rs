@@ -72,7 +72,7 @@ impl Space {
     pub const fn new(separator: char) -> Self {
         assert!(
             separator.is_ascii() && separator != '%',
-            "the separator is one ASCII character, not %"
+            "the separator must be an ASCII character other than %"
         );
         Self {
             separator: separator as u8,
@@ -134,7 +134,10 @@ impl Space {
         let mut at = 0;
         while at < segments.len() {
             let segment = segments[at].as_bytes();
-            assert!(segment.len() == 1, "a reserved whole segment is one byte");
+            assert!(
+                segment.len() == 1,
+                "a reserved segment must be one byte long"
+            );
             self.whole |= reservable(segment[0]);
             at += 1;
         }
@@ -431,7 +434,7 @@ pub enum NameError {
     #[error("the name is empty")]
     Empty,
     /// Longer than the space takes.
-    #[error("the name has {got_bytes} bytes, at most {max_bytes} fit")]
+    #[error("the name is {got_bytes} bytes long; the limit is {max_bytes}")]
     TooLong {
         /// What it has.
         got_bytes: usize,
@@ -439,22 +442,22 @@ pub enum NameError {
         max_bytes: usize,
     },
     /// A raw byte that no name of its own space can hold.
-    #[error("byte {byte:#04x} cannot stand in a name here")]
+    #[error("byte {byte:#04x} is not allowed in a name")]
     Reserved {
         /// The byte.
         byte: u8,
     },
     /// The target space cannot express this wildcard.
-    #[error("the other side has no wildcard for this")]
+    #[error("the target protocol has no equivalent for this wildcard")]
     NoWildcard,
     /// The wildcard for all that follows, with something after it.
-    #[error("the wildcard for the rest is not the last segment")]
+    #[error("a multi-level wildcard must be the last segment")]
     RestNotLast,
     /// A filter segment that holds a wildcard among other bytes.
-    #[error("a wildcard does not stand alone in its segment")]
+    #[error("a wildcard must be a whole segment")]
     WildcardInSegment,
     /// A template asks for something that this message does not have.
-    #[error("the name needs {{{what}}}, which this message does not have")]
+    #[error("the template uses {{{what}}}, but the message has no value for it")]
     Missing {
         /// The placeholder, without braces; `meta` for any header.
         what: &'static str,
@@ -494,7 +497,7 @@ fn nested_empty(segment: &str) -> Option<usize> {
 const fn reservable(byte: u8) -> u128 {
     assert!(
         byte.is_ascii() && byte != b'%' && !matches!(byte, b'0'..=b'9' | b'A'..=b'F'),
-        "the spelling of a run itself cannot be reserved"
+        "characters used in percent-encoding cannot be reserved"
     );
     1 << byte
 }

@@ -45,7 +45,7 @@ impl Roster {
 }
 
 /// The line of one client in a [`Roster`].
-#[must_use = "dropped, the client is listed no longer"]
+#[must_use = "dropping this removes the client from the list"]
 pub struct Listed(Roster, u64);
 
 impl Drop for Listed {

@@ -128,7 +128,7 @@ impl Scope {
 
 /// How a scope ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[must_use = "tasks that were cut are worth a log line"]
+#[must_use = "aborted or panicked tasks should be logged"]
 pub struct Finished {
     /// Tasks that ended by themselves over the scope's life, those that panicked included.
     pub ended: usize,

@@ -72,7 +72,7 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
 
 /// What a compare-and-set found.
 #[derive(Debug)]
-#[must_use = "a swap may not have happened"]
+#[must_use = "the swap may have failed"]
 pub enum Swap {
     /// The value was as expected and is the new one now.
     Done(CommitToken),
@@ -93,7 +93,7 @@ pub struct StoreStats {
 ///
 /// Dropping it changes nothing: the write is synced all the same.
 #[derive(Debug)]
-#[must_use = "a write is not safe before its token resolves"]
+#[must_use = "a write is not durable until its token resolves"]
 pub struct CommitToken(Token);
 
 #[derive(Debug)]
@@ -154,7 +154,7 @@ pub enum StoreError {
         unit: &'static str,
     },
     /// A key or value longer than the store takes.
-    #[error("{what} of {got_bytes} bytes, at most {max_bytes}")]
+    #[error("{what} is {got_bytes} bytes long; the limit is {max_bytes}")]
     TooLarge {
         /// `key` or `value`.
         what: &'static str,
@@ -167,10 +167,12 @@ pub enum StoreError {
     #[error("the store is closed")]
     Closed,
     /// The medium failed; a write whose token says so may have happened.
-    #[error("the store's medium failed")]
+    #[error("store I/O error")]
     Io(#[source] io::Error),
     /// The disk is nearly full: what is left is kept for others, removals go on.
-    #[error("{free_bytes} bytes are free on the disk, {min_free_bytes} are left alone")]
+    #[error(
+        "the disk is almost full: {free_bytes} bytes are free and {min_free_bytes} must stay free (store.min_free_disk)"
+    )]
     DiskFull {
         /// Bytes free now.
         free_bytes: u64,
@@ -178,13 +180,15 @@ pub enum StoreError {
         min_free_bytes: u64,
     },
     /// A row that cannot be read.
-    #[error("the row of key {key:02x?} is damaged")]
+    #[error("the record with key {key:02x?} is damaged")]
     Corrupt {
         /// The key.
         key: Bytes,
     },
     /// A row that another release wrote.
-    #[error("the row of key {key:02x?} has version {got}, known is {known}")]
+    #[error(
+        "the record with key {key:02x?} has format version {got}, but this release supports version {known}"
+    )]
     Version {
         /// The key.
         key: Bytes,

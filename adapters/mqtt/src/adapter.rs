@@ -333,7 +333,7 @@ impl Bound {
                         Ok((_, Ok(cut))) => drained.cut_connections += cut,
                         Ok((_, Err(error))) => verdict = Err(error),
                         Err(error) => {
-                            error!(%error, "a listener's task panicked");
+                            error!(%error, "listener task panicked");
                             verdict = Err(RunError::Panicked);
                         }
                     }
@@ -345,7 +345,7 @@ impl Bound {
                         Ok(Err(error)) => RunError::Store(error),
                         Ok(Ok(())) => RunError::Panicked,
                         Err(error) => {
-                            error!(%error, "the task that keeps sessions panicked");
+                            error!(%error, "session writer task panicked");
                             RunError::Panicked
                         }
                     });
@@ -353,7 +353,7 @@ impl Bound {
                 // A route that nobody serves any more would look idle for ever.
                 Some(ended) = delivering.join_next(), if !told && !delivering.is_empty() => {
                     if let Err(error) = ended {
-                        error!(%error, "a route's task panicked");
+                        error!(%error, "route task panicked");
                         stop.cancel();
                         verdict = Err(RunError::Panicked);
                     }
@@ -366,7 +366,7 @@ impl Bound {
             drained.cut_publishes = finisher.tasks.len();
             warn!(
                 cut = drained.cut_publishes,
-                "drain deadline passed with publishes on their way"
+                "drain timed out with publishes in flight"
             );
             finisher.abort.cancel();
             finisher.tasks.wait().await;
@@ -378,7 +378,7 @@ impl Bound {
             writing.join_next(),
         );
         if last.await.is_err() {
-            warn!("the store did not take the last changes of sessions");
+            warn!("timed out writing session state to the store at shutdown");
         }
         drop(sites);
         verdict.map(|()| drained)

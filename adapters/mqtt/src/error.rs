@@ -7,7 +7,7 @@ use crate::config::Bind;
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read or is no PEM of the kind wanted.
-    #[error("{} is no readable PEM of {what}", path.display())]
+    #[error("failed to read {what} from PEM file {}", path.display())]
     Pem {
         /// The file.
         path: std::path::PathBuf,
@@ -18,7 +18,7 @@ pub enum TlsError {
         source: rustls_pki_types::pem::Error,
     },
     /// A file without what it should hold.
-    #[error("{} holds no {what}", path.display())]
+    #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
         path: std::path::PathBuf,
@@ -26,10 +26,10 @@ pub enum TlsError {
         what: &'static str,
     },
     /// The pieces do not fit together.
-    #[error("certificate, key or versions are not usable")]
+    #[error("invalid TLS certificate, key or protocol versions")]
     Rustls(#[from] rustls::Error),
     /// The client anchors or CRLs are not usable.
-    #[error("client anchors or revocation lists are not usable")]
+    #[error("invalid client CA certificates or revocation lists")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
@@ -54,13 +54,13 @@ pub enum RunError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// A task that everything depends on panicked: a listener, or the deliveries of a route.
-    #[error("a task of the adapter panicked")]
+    #[error("an MQTT adapter task panicked")]
     Panicked,
     /// The store of sessions is over: nothing that clients are promised could be kept any more.
-    #[error("the store of sessions is over; look at its disk and start again")]
+    #[error("the session store failed; check the disk, then restart the gateway")]
     Store(#[source] weida_bridge::StoreError),
     /// The system takes no more connections on this address.
-    #[error("listener {listener:?} stopped accepting")]
+    #[error("listener {listener:?} stopped accepting connections")]
     Accept {
         /// Which listener.
         listener: Box<str>,

@@ -150,7 +150,7 @@ async fn gateway_rule_6_a_quickstart_says_why_a_client_was_cut() {
         "-V", "311", "-p", &port, "-i", "pub-7", "-t", "$x/a", "-m", "x", "-q", "1",
     ];
     let (_code, _, _) = finish("mosquitto_pub", &arguments, b"").await;
-    let said = process.line("refused by closing", PATIENCE).await;
+    let said = process.line("MQTT 3.1.1 publish refused", PATIENCE).await;
     let said = said.unwrap_or_else(|| panic!("{:?}", process.stderr()));
     assert!(said.contains("pub-7"), "{said}");
     assert!(process.is_running());

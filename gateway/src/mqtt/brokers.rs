@@ -92,7 +92,7 @@ impl Dialled {
             warn!(
                 code = "MQT006",
                 sessions = left,
-                "messages for brokers that are not configured now are left in the store"
+                "the store contains sessions for brokers that are no longer configured"
             );
         }
         let reached = this.clone();
@@ -204,7 +204,7 @@ impl Dialled {
                 // What it left in the store is read at a start.
                 let refused = vec![Refused::FixedBroker {
                     broker: (*broker.name).into(),
-                    what: "that a broker comes back which was removed",
+                    what: "adding a broker that an earlier reload removed",
                 }];
                 return Err(ConfigError { refused });
             }

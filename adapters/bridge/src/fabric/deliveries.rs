@@ -67,7 +67,7 @@ impl Stream for Deliveries {
 
 /// One message toward the foreign side, to be settled once. Dropping it settles `Indeterminate`.
 #[derive(Debug)]
-#[must_use = "a delivery that is dropped is settled as indeterminate"]
+#[must_use = "dropping a delivery settles it as indeterminate"]
 pub struct Delivery {
     /// The message.
     pub envelope: Envelope,
@@ -130,7 +130,7 @@ impl Delivery {
 
 /// The answer of a delivery whose message went elsewhere. Dropping it settles `Indeterminate`.
 #[derive(Debug)]
-#[must_use = "an answer that is dropped is settled as indeterminate"]
+#[must_use = "dropping this handle settles the delivery as indeterminate"]
 pub struct Settle {
     answer: oneshot::Sender<Outcome>,
     wants_reply: bool,
@@ -240,7 +240,7 @@ impl DeliverySender {
 
 /// The outcome of a queued delivery; `Indeterminate` when it was dropped unsettled.
 #[derive(Debug)]
-#[must_use = "the outcome says whether the source may be settled"]
+#[must_use = "the outcome determines whether the source may be acknowledged"]
 pub struct Settled {
     answer: oneshot::Receiver<Outcome>,
     taken: oneshot::Receiver<()>,
@@ -269,7 +269,7 @@ impl Future for Settled {
 
 /// The adapter ended; the message comes back.
 #[derive(Debug, thiserror::Error)]
-#[error("the adapter takes no more deliveries")]
+#[error("the adapter has stopped accepting deliveries")]
 pub struct Closed {
     /// The message that was not queued.
     pub envelope: Box<Envelope>,

@@ -156,7 +156,7 @@ fn gateway_rule_2_a_forgotten_path_is_caught() {
         let text = panic.downcast_ref::<String>().unwrap();
         assert_eq!(
             text,
-            "a message of route readings was forgotten: no path ended it"
+            "a message of route readings was dropped without recording its outcome"
         );
     } else {
         caught.unwrap();

@@ -385,40 +385,44 @@ impl<'a> Captures<'a> {
 #[non_exhaustive]
 pub enum TemplateError {
     /// `{` without `}`, or `}` without `{`.
-    #[error("a brace at byte {at} has no partner")]
+    #[error("unmatched brace at byte {at}")]
     Brace {
         /// Byte offset in the template.
         at: usize,
     },
     /// A word in braces that means nothing.
-    #[error("{{{word}}} is not a placeholder")]
+    #[error("unknown placeholder {{{word}}}")]
     Unknown {
         /// What stands in the braces.
         word: String,
     },
     /// `{topic}` or `{rest}` with text beside it in one segment.
-    #[error("{{{word}}} stands for several segments and must be one alone")]
+    #[error(
+        "{{{word}}} can expand to several segments, so it cannot share a segment with other text"
+    )]
     NotAlone {
         /// The placeholder.
         word: &'static str,
     },
     /// Literal text with a wildcard or with a byte that no name can hold.
-    #[error("the literal segment {segment:?} cannot stand in a name")]
+    #[error("segment {segment:?} contains a wildcard or a character that is not allowed in a name")]
     Literal {
         /// The segment as written.
         segment: String,
     },
     /// More segments than [`Template::MAX_SEGMENTS`].
-    #[error("more than {max} segments")]
+    #[error("the template has more than {max} segments")]
     TooManySegments {
         /// The bound.
         max: usize,
     },
     /// The literal text alone makes no name of the space.
-    #[error("the template makes no usable name")]
+    #[error("the template does not produce a valid name")]
     Name(#[source] NameError),
     /// `{n}` with a larger n than the source filter has wildcards.
-    #[error("{{{index}}} is used, the source filter has {wildcards} one-segment wildcards")]
+    #[error(
+        "the template uses {{{index}}}, but the source filter has {wildcards} single-level wildcard(s)"
+    )]
     NoSuchCapture {
         /// The placeholder's number.
         index: usize,
@@ -426,7 +430,9 @@ pub enum TemplateError {
         wildcards: usize,
     },
     /// `{rest}` without a rest wildcard in the source filter.
-    #[error("{{rest}} is used, the source filter does not end in a wildcard for the rest")]
+    #[error(
+        "the template uses {{rest}}, but the source filter does not end in a multi-level wildcard"
+    )]
     NoRest,
 }
 

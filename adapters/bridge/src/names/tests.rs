@@ -559,32 +559,35 @@ fn gateway_2_3_a_template_without_a_segment_left_is_a_bad_name() {
 fn gateway_2_3_static_checks() {
     let error = |text: &str| Template::parse(text, &MQTT).unwrap_err().to_string();
     assert!(Template::parse("a/b", &MQTT).unwrap().is_static());
-    assert_eq!(error("a/{1"), "a brace at byte 2 has no partner");
-    assert_eq!(error("a}b"), "a brace at byte 1 has no partner");
+    assert_eq!(error("a/{1"), "unmatched brace at byte 2");
+    assert_eq!(error("a}b"), "unmatched brace at byte 1");
     for word in ["", "0", "01", "+1", "x", "meta.", "99999999999999999999999"] {
         assert_eq!(
             error(&format!("a/{{{word}}}")),
-            format!("{{{word}}} is not a placeholder")
+            format!("unknown placeholder {{{word}}}")
         );
     }
     assert_eq!(
         error("a/x{rest}"),
-        "{rest} stands for several segments and must be one alone"
+        "{rest} can expand to several segments, so it cannot share a segment with other text"
     );
     assert_eq!(
         error("{topic}x/b"),
-        "{topic} stands for several segments and must be one alone"
+        "{topic} can expand to several segments, so it cannot share a segment with other text"
     );
     assert_eq!(
         error("a/+/b"),
-        r##"the literal segment "+" cannot stand in a name"##
+        r##"segment "+" contains a wildcard or a character that is not allowed in a name"##
     );
     assert_eq!(
         error("a/b#"),
-        r##"the literal segment "b#" cannot stand in a name"##
+        r##"segment "b#" contains a wildcard or a character that is not allowed in a name"##
     );
-    assert_eq!(error(""), "the template makes no usable name");
-    assert_eq!(error(&"a/".repeat(64)), "more than 64 segments");
+    assert_eq!(error(""), "the template does not produce a valid name");
+    assert_eq!(
+        error(&"a/".repeat(64)),
+        "the template has more than 64 segments"
+    );
     let refused = Template::parse("a.*", &WEIDA).unwrap_err();
     assert!(matches!(refused, TemplateError::Literal { segment } if segment == "*"));
     let long = Template::parse(&"x".repeat(257), &WEIDA).unwrap_err();

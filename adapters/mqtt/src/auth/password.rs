@@ -25,13 +25,13 @@ pub enum PasswordFileError {
     #[error("cannot be read")]
     Read(#[from] std::io::Error),
     /// Others may read it: whoever can guess at leisure will.
-    #[error("is readable by others (mode {mode:04o}); chmod o-rwx")]
+    #[error("is readable by others (mode {mode:04o}); run chmod o-rwx on it")]
     WorldReadable {
         /// Permission bits found.
         mode: u32,
     },
     /// A line without user or hash; also an empty line.
-    #[error("line {line} is not NAME:HASH")]
+    #[error("line {line} is not in the form NAME:HASH")]
     Malformed {
         /// Counted from 1.
         line: usize,
@@ -43,7 +43,9 @@ pub enum PasswordFileError {
         line: usize,
     },
     /// Parameters that would let one login take the machine.
-    #[error("line {line} costs {memory_kib} KiB and {passes} passes, at most 1048576 KiB and 64")]
+    #[error(
+        "the hash on line {line} needs {memory_kib} KiB and {passes} passes; the limits are 1048576 KiB and 64 passes"
+    )]
     TooCostly {
         /// Counted from 1.
         line: usize,
@@ -53,7 +55,7 @@ pub enum PasswordFileError {
         passes: u32,
     },
     /// One user, one line.
-    #[error("line {line} names a user again")]
+    #[error("line {line} repeats a user name")]
     Duplicate {
         /// Counted from 1.
         line: usize,

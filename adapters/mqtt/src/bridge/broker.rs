@@ -166,7 +166,9 @@ impl Ends for BrokerEnds {
         let asks = self.sources.asks(source);
         let reach = match standing {
             Standing::Granted if asks && !self.asks => Reach::Broken(NO_REQUESTS),
-            Standing::Asked => Reach::Away("the broker has not answered the subscription yet"),
+            Standing::Asked => {
+                Reach::Away("waiting for the broker to acknowledge the subscription")
+            }
             Standing::Granted => Reach::Here,
             Standing::Refused(why) => Reach::Broken(why),
         };

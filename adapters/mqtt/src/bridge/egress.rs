@@ -76,7 +76,7 @@ impl Egress {
         let cut = waiting.len();
         let ended = async { while waiting.next().await.is_some() {} };
         if tokio::time::timeout(drain, ended).await.is_err() {
-            info!(route = %this.route.route.id, cut, "deliveries were not acknowledged in time");
+            info!(route = %this.route.route.id, cut, "drain timed out with unacknowledged deliveries");
         }
     }
 
@@ -89,7 +89,7 @@ impl Egress {
         let publish = match self.publish(&envelope, now) {
             Ok(publish) => publish,
             Err(outcome) => {
-                debug!(route = %self.route.route.id, ?outcome, "delivery not published");
+                debug!(route = %self.route.route.id, ?outcome, "failed to publish message");
                 settle.settle(outcome);
                 return None;
             }
@@ -101,7 +101,7 @@ impl Egress {
         let kept = publish.retain;
         let message = Arc::new(Message::new(publish, now));
         if kept && let Err(NoPlace) = self.router.retained().keep(&message, now) {
-            debug!(route = %self.route.route.id, "no further topic can be retained");
+            debug!(route = %self.route.route.id, "retained message limit reached");
             settle.settle(Outcome::Refused(Refusal::QueueFull));
             return None;
         }
@@ -279,7 +279,7 @@ impl Outgoing<'_> {
             left_out,
         } = headers::from_envelope(envelope, now);
         if left_out > 0 {
-            debug!(route = %self.route.id, left_out, "properties that clients would close over");
+            debug!(route = %self.route.id, left_out, "omitted properties that are not valid in MQTT");
         }
         Ok(Publish {
             qos: self.qos,

@@ -223,7 +223,7 @@ impl SessionIntake {
         let Some(topic) = &message.response_topic else {
             let refused = refusal(ReasonCode::TopicNameInvalid, Cause::BadName);
             return Err(refused.because(
-                "this topic is a request: publish it with MQTT 5 and a Response Topic, and subscribe there for the answer",
+                "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply",
             ));
         };
         if !self.attached.access().may_be_answered(topic) {

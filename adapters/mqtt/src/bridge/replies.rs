@@ -54,7 +54,7 @@ pub(super) fn answer(
                 let left_out = spelled.left_out;
                 debug!(
                     left_out,
-                    "properties of an answer that clients would close over"
+                    "omitted reply properties that are not valid in MQTT"
                 );
             }
             (spelled.properties, reply.payload.clone())

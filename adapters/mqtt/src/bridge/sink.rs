@@ -42,7 +42,8 @@ pub(crate) struct Sink {
     over: bool,
 }
 
-pub(super) const NO_REQUESTS: &str = "MQTT 3.1.1 has no Response Topic";
+pub(super) const NO_REQUESTS: &str =
+    "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
 
 impl Sink {
     pub(super) fn new(config: BrokerSink, deliveries: Deliveries, replies: &Arc<Replies>) -> Self {
@@ -82,9 +83,11 @@ impl Sink {
         let reach = if self.asks() && !granted.version.is_v5() {
             Reach::Broken(NO_REQUESTS)
         } else if self.config.retain && !granted.retain {
-            Reach::Broken("the broker keeps no retained messages")
+            Reach::Broken("the broker does not support retained messages; remove to.retain")
         } else if qos < wanted && !lower_qos {
-            Reach::Broken("the broker takes a lower QoS only")
+            Reach::Broken(
+                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
+            )
         } else {
             Reach::Here
         };
@@ -131,7 +134,7 @@ impl Sink {
                 Some((publish, delivered))
             }
             Err(outcome) => {
-                debug!(route = %route.id, ?outcome, "delivery not published");
+                debug!(route = %route.id, ?outcome, "failed to publish message");
                 settle.settle(outcome);
                 None
             }

@@ -116,13 +116,13 @@ impl BrokerSource {
         let mut cannot = |why| refused.push(Refused::AckOn { route: name(), why });
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
         if route.pattern == Pattern::Publish && route.ack_on != AckOn::Sent {
-            cannot("a weida fan-out gives sent and no more");
+            cannot("the publish pattern supports only ack_on = \"sent\"");
         }
         if lossless && route.ack_on == AckOn::Sent {
-            cannot("at-least-once needs at least receipt");
+            cannot("at-least-once delivery needs ack_on = \"receipt\" or higher");
         }
         if lossless && self.qos == 0 {
-            cannot("a broker does not wait for the acknowledgement of QoS 0");
+            cannot("at-least-once delivery needs from.qos = 1 or 2");
         }
         let clean = config
             .broker(&self.broker)
@@ -147,13 +147,13 @@ impl BrokerSink {
         let answered = route.pattern == Pattern::Reply && self.reply == ReplyMode::ResponseTopic;
         if answered {
             if route.ack_on != AckOn::Reply {
-                cannot("the requester waits for the answer, which is reply");
+                cannot("a route that returns replies needs ack_on = \"reply\"");
             }
         } else if !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt) {
-            cannot("an MQTT broker acknowledges the packet and no more");
+            cannot("an MQTT broker supports only ack_on = \"sent\" or \"receipt\"");
         }
         if route.ack_on == AckOn::Receipt && self.qos == 0 {
-            cannot("QoS 0 is never acknowledged");
+            cannot("QoS 0 is never acknowledged; set to.qos to 1 or 2");
         }
         qos(route, "to.qos", self.qos, refused);
     }

@@ -142,16 +142,16 @@ pub struct BrokerAddr {
 #[non_exhaustive]
 pub enum BadAddr {
     /// Another scheme, or none.
-    #[error("it begins with neither mqtt:// nor mqtts://")]
+    #[error("the URL must start with mqtt:// or mqtts://")]
     Scheme,
     /// No host.
-    #[error("it names no host")]
+    #[error("the URL has no host")]
     Host,
     /// A port that is none.
-    #[error("its port is no number from 1 to 65535")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
     /// A login, path or query: those have keys of their own.
-    #[error("it holds more than a host and a port")]
+    #[error("the URL must contain only a host and a port, without credentials, path or query")]
     More,
 }
 

@@ -167,7 +167,7 @@ impl MqttConnector {
         panicked |= scope.finish().await.panicked > 0;
         written.cancel();
         if timeout(LAST_WRITE, writing.join_next()).await.is_err() {
-            warn!("the store did not take the last changes of broker connections");
+            warn!("timed out writing broker session state to the store at shutdown");
         }
         match (closed, panicked) {
             (Some(error), _) => Err(RunError::Store(error)),
@@ -202,7 +202,7 @@ pub(super) fn restore<D: Dial>(links: &mut [Link<D, BrokerEnds>], stored: &mut S
     if stored.homeless() > 0 {
         warn!(
             sessions = stored.homeless(),
-            "messages for brokers that are not configured now are left in the store"
+            "the store contains sessions for brokers that are no longer configured"
         );
     }
 }

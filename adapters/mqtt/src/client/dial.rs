@@ -42,10 +42,10 @@ pub(super) enum DialError {
     #[error("the broker cannot be reached")]
     Unreachable(#[source] io::Error),
     /// It took longer than `connect_timeout`.
-    #[error("the broker did not answer within connect_timeout")]
+    #[error("the connection attempt timed out (connect_timeout)")]
     TooSlow,
     /// Our own files.
-    #[error("our side of TLS is not usable")]
+    #[error("failed to load the TLS files for this broker")]
     Files(#[source] TlsError),
     /// The broker's certificate, or what it thinks of ours.
     #[error("the TLS handshake failed")]

@@ -191,9 +191,8 @@ where
             self.fill(cx)?;
             let written = self.poll_output(cx)?;
             if self.stopping && self.is_done() {
-                return Err(
-                    End::new(Ended::Shutdown, "the gateway stops").saying(ReasonCode::Success)
-                );
+                return Err(End::new(Ended::Shutdown, "the gateway is shutting down")
+                    .saying(ReasonCode::Success));
             }
             let resumed = paused && !self.is_paused();
             if !(read || written || resumed) {
@@ -312,12 +311,9 @@ where
         let fits = self.plan.on_suback(suback, self.now);
         self.requested_at = self.plan.is_waiting().then_some(self.now);
         fits.map_err(|misfit| {
-            warn!(%misfit, "the broker answers what was not asked");
-            End::new(
-                Ended::ProtocolError,
-                "the broker answers what was not asked",
-            )
-            .saying(ReasonCode::ProtocolError)
+            warn!(%misfit, "unexpected SUBACK from broker");
+            End::new(Ended::ProtocolError, "the broker sent an unexpected SUBACK")
+                .saying(ReasonCode::ProtocolError)
         })?;
         self.tell_standings();
         Ok(())
@@ -353,7 +349,7 @@ where
         for (source, standing) in self.plan.standings() {
             self.memory.ends.subscribed(source, standing);
             if let Standing::Refused(why) = standing {
-                info!(source, why, "a route does not run");
+                info!(source, why, "route cannot subscribe at the broker");
             }
         }
     }
@@ -386,7 +382,7 @@ where
     fn answer(&mut self, packet: &Packet) -> Result<(), End> {
         let written = self.connection.write(packet, self.write.control());
         if let Err(error) = written {
-            warn!(%error, "the broker does not take what has to be said");
+            warn!(%error, "failed to write control packet");
             return Err(End::new(
                 Ended::ProtocolError,
                 "the broker's Maximum Packet Size is too small",

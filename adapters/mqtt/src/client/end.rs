@@ -41,20 +41,25 @@ impl End {
     pub(super) const LOST: Self = Self::new(Ended::Lost, "the broker closed the connection");
 
     pub(super) fn violation(violation: Violation) -> Self {
-        warn!(rule = violation.rule(), %violation, "the broker broke a rule of MQTT");
-        Self::new(Ended::ProtocolError, "the broker broke a rule of MQTT")
-            .saying(violation.reason_code())
+        warn!(rule = violation.rule(), %violation, "broker violated the MQTT protocol");
+        Self::new(
+            Ended::ProtocolError,
+            "the broker violated the MQTT protocol",
+        )
+        .saying(violation.reason_code())
     }
 
     pub(super) fn told(disconnect: Disconnect) -> Self {
         let (ended, why) = match disconnect.reason {
-            ReasonCode::SessionTakenOver => {
-                (Ended::TakenOver, "another process uses our client_id")
-            }
-            ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => {
-                (Ended::Redirected, "the broker sends us elsewhere")
-            }
-            _ => (Ended::Refused, "the broker ended the connection"),
+            ReasonCode::SessionTakenOver => (
+                Ended::TakenOver,
+                "another client connected with the same client ID; set a unique mqtt.client_id",
+            ),
+            ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
+                Ended::Redirected,
+                "the broker redirected the connection to another server",
+            ),
+            _ => (Ended::Refused, "the broker sent DISCONNECT"),
         };
         Self {
             code: Some(disconnect.reason),
@@ -84,30 +89,28 @@ pub(super) fn is_broken(end: &End) -> bool {
 /// Why nobody answers. One of a few texts: the state of the broker shows it too.
 fn away(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => {
-            "the broker cannot be reached: connection refused, nothing listens there"
-        }
-        io::ErrorKind::NotFound => "the broker cannot be reached: its name has no address",
+        io::ErrorKind::ConnectionRefused => "the broker cannot be reached: connection refused",
+        io::ErrorKind::NotFound => "the broker cannot be reached: host name not found",
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "the broker cannot be reached: there is no way to its host"
+            "the broker cannot be reached: no route to host"
         }
         _ => "the broker cannot be reached",
     }
 }
 
-const OUR_FILES: &str = "our TLS files are not usable";
+const OUR_FILES: &str = "failed to load the TLS files for this broker";
 
 pub(super) fn unreachable(error: &DialError) -> End {
     let (ended, why) = match error {
         DialError::Unreachable(error) => (Ended::Unreachable, away(error)),
         DialError::TooSlow => (
             Ended::Unreachable,
-            "the broker does not answer within connect_timeout",
+            "the connection attempt timed out (connect_timeout)",
         ),
         DialError::Files(_) => (Ended::Tls, OUR_FILES),
-        DialError::Handshake(_) => (Ended::Tls, "the TLS handshake with the broker fails"),
+        DialError::Handshake(_) => (Ended::Tls, "the TLS handshake with the broker failed"),
     };
     let source = std::error::Error::source(error).map(ToString::to_string);
-    debug!(%error, source, "not dialled");
+    debug!(%error, source, "connection attempt failed");
     End::new(ended, why)
 }

@@ -68,7 +68,7 @@ pub(super) async fn greet<S>(
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
-    let silent = End::new(Ended::Handshake, "the broker does not answer CONNECT");
+    let silent = End::new(Ended::Handshake, "timed out waiting for CONNACK");
     let deadline = match connection.beat(Instant::now().into_std()) {
         Beat::Until(Some(at)) => Instant::from_std(at).saturating_duration_since(Instant::now()),
         _ => Duration::ZERO,
@@ -77,7 +77,7 @@ where
     if connection.write(connect, &mut out).is_err() {
         return Err(End::new(
             Ended::Refused,
-            "the login cannot be written in this version of MQTT",
+            "the client ID or credentials cannot be encoded in this MQTT version",
         ));
     }
     let greeted = async {
@@ -97,7 +97,7 @@ where
         Err(_elapsed) => Err(silent),
         Ok(None) => Err(End::new(
             Ended::Handshake,
-            "the broker closes instead of answering CONNECT",
+            "the broker closed the connection before sending CONNACK",
         )),
         Ok(Some(Ok(ServerEvent::Accepted(granted)))) => Ok(granted),
         Ok(Some(Ok(ServerEvent::Refused(connack)))) => Err(refused(*connack)),
@@ -106,12 +106,12 @@ where
             code: Some(ReasonCode::UnsupportedProtocolVersion),
             ..End::new(
                 Ended::Refused,
-                "the broker does not speak this version of MQTT",
+                "the broker does not support this MQTT version",
             )
         }),
         Ok(Some(Ok(_) | Err(_))) => Err(End::new(
             Ended::ProtocolError,
-            "what answers there is no MQTT broker",
+            "the server did not send a valid CONNACK; check that the URL points to an MQTT broker",
         )),
     }
 }
@@ -120,18 +120,25 @@ fn refused(connack: Connack) -> End {
     let (ended, why) = match connack.reason {
         ReasonCode::UnsupportedProtocolVersion => (
             Ended::Refused,
-            "the broker does not speak this version of MQTT",
+            "the broker does not support this MQTT version",
         ),
         ReasonCode::ClientIdentifierNotValid => {
-            (Ended::Refused, "the broker refuses our client_id")
+            (Ended::Refused, "the broker rejected the client ID")
         }
-        ReasonCode::BadUserNameOrPassword => (Ended::Refused, "the broker refuses our login"),
-        ReasonCode::NotAuthorized => (Ended::Refused, "the broker does not authorise us"),
-        ReasonCode::Banned => (Ended::Refused, "the broker has banned us"),
-        ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => {
-            (Ended::Redirected, "the broker sends us elsewhere")
-        }
-        _ => (Ended::Refused, "the broker takes no connection now"),
+        ReasonCode::BadUserNameOrPassword => (
+            Ended::Refused,
+            "the broker rejected the login: bad user name or password",
+        ),
+        ReasonCode::NotAuthorized => (
+            Ended::Refused,
+            "the broker rejected the login: not authorized",
+        ),
+        ReasonCode::Banned => (Ended::Refused, "the broker has banned this client"),
+        ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
+            Ended::Redirected,
+            "the broker redirected the connection to another server",
+        ),
+        _ => (Ended::Refused, "the broker rejected the connection"),
     };
     End {
         code: Some(connack.reason),

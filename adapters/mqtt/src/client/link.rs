@@ -114,7 +114,9 @@ impl<D: Dial, E: Ends> Link<D, E> {
             }
         }
         self.memory.ends.stop();
-        self.memory.ends.closed("the gateway stops", false);
+        self.memory
+            .ends
+            .closed("the gateway is shutting down", false);
         // What is written down goes on in the next run, unless somebody takes it on in this one.
         for sent in self.memory.outbox.drain() {
             let Some(owed) = sent.owed else { continue };
@@ -201,11 +203,13 @@ impl<D: Dial, E: Ends> Link<D, E> {
         metrics.connects.add(1);
         if place.has_session && !granted.session_present {
             metrics.session_lost.add(1);
-            warn!("the broker has lost our session: messages for us may be missing");
+            warn!("broker lost the session, messages may be missing");
         }
         place.has_session = self.persistent;
         if self.persistent && granted.session_expiry_secs == 0 {
-            warn!("the broker keeps no session for us: what comes while we are away is lost");
+            warn!(
+                "broker does not persist the session, messages published while disconnected will be lost"
+            );
         }
         info!(addr = %self.addr(), ?version, session_present = granted.session_present, "connected");
         metrics.set_status(
@@ -226,9 +230,9 @@ impl<D: Dial, E: Ends> Link<D, E> {
         let end = tokio::select! {
             biased;
             end = driver.serve() => end,
-            () = cut => End::new(Ended::Shutdown, "the gateway stops").saying(ReasonCode::Success),
+            () = cut => End::new(Ended::Shutdown, "the gateway is shutting down").saying(ReasonCode::Success),
             () = metrics.asked_again() => {
-                End::new(Ended::Asked, "somebody asked for a new connection").saying(ReasonCode::Success)
+                End::new(Ended::Asked, "an operator requested a reconnect").saying(ReasonCode::Success)
             }
             () = orders.told() => {
                 End::new(Ended::Asked, "the configuration has changed").saying(ReasonCode::Success)
@@ -276,7 +280,7 @@ impl<D: Dial, E: Ends> Link<D, E> {
                     .next();
                 match found {
                     Some(addr) => {
-                        info!(%addr, "the broker sends us there");
+                        info!(%addr, "following broker redirect");
                         let moved = code == Some(ReasonCode::ServerMoved);
                         self.place.redirect = Some((addr, moved));
                         Ending::Barren
@@ -316,7 +320,7 @@ impl<D: Dial, E: Ends> Link<D, E> {
         };
         let (why, code) = (end.why, end.code.map(tracing::field::debug));
         if end.ended == Ended::Asked {
-            info!(why, "the broker is dialled anew");
+            info!(why, "reconnecting to broker");
         } else if metrics.status().reason != Some(why) {
             warn!(why, %addr, code, again_in = ?wait, "no connection to the broker");
         } else {

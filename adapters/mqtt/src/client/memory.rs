@@ -74,7 +74,7 @@ impl<E: Ends> Memory<E> {
         if received + unfinished > 0 {
             info!(
                 received,
-                unfinished, "messages of the last run go on where they were"
+                unfinished, "restored in-flight messages from the store"
             );
         }
         self.inbox = Inbox::new(keeper, stored.received);
@@ -93,7 +93,7 @@ impl<E: Ends> Memory<E> {
                 kept: Some(kept),
             };
             if !self.outbox.restore(seq, publish, released, sent) {
-                warn!(seq, "a message of the last run has no place");
+                warn!(seq, "failed to restore in-flight message from the store");
             }
         }
     }
@@ -126,7 +126,10 @@ impl<E: Ends> Memory<E> {
         owed: Option<E::Owed>,
         now: Instant,
     ) {
-        debug_assert!(publish.qos != QoS::AtMostOnce, "it is never answered");
+        debug_assert!(
+            publish.qos != QoS::AtMostOnce,
+            "QoS 0 messages are never acknowledged"
+        );
         let only_here = owed.as_ref().is_none_or(Owed::is_only_here);
         let seq = self.outbox.next_seq();
         let kept = self.record.keep(&publish, seq, only_here, expires_at, now);

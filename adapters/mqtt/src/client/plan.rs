@@ -24,7 +24,8 @@ const REQUESTS: usize = 64;
 /// Between two attempts at a filter that the broker refuses.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
 
-const LOWER_QOS: &str = "the broker gives a lower QoS";
+const LOWER_QOS: &str =
+    "the broker does not grant the route's QoS; lower from.qos or set mqtt.qos_cap = \"lower\"";
 
 /// What one source reads.
 #[derive(Debug, Clone)]
@@ -175,7 +176,7 @@ enum Ask {
 
 /// A SUBACK that answers no request of ours, or with another number of codes than it had filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("SUBACK does not fit a request")]
+#[error("SUBACK does not match a pending SUBSCRIBE")]
 pub(super) struct Misfit;
 
 impl Plan {
@@ -229,9 +230,9 @@ impl Plan {
         if self.qos(at) > granted.max_qos && !self.options.lower_qos {
             Some(LOWER_QOS)
         } else if filter.is_shared() && !granted.shared {
-            Some("the broker has no shared subscriptions")
+            Some("the broker does not support shared subscriptions")
         } else if filter.has_wildcard() && !granted.wildcards {
-            Some("the broker takes no filter with wildcards")
+            Some("the broker does not support wildcard subscriptions")
         } else {
             None
         }
@@ -457,14 +458,18 @@ fn widest(entries: &[Entry], at: usize, may: impl Fn(usize) -> bool) -> usize {
 
 fn why(code: ReasonCode) -> &'static str {
     match code {
-        ReasonCode::NotAuthorized => "the broker does not allow us this filter",
-        ReasonCode::TopicFilterInvalid => "the broker takes no such filter",
-        ReasonCode::QuotaExceeded => "the broker has no room for this subscription",
-        ReasonCode::SharedSubscriptionsNotSupported => "the broker has no shared subscriptions",
-        ReasonCode::WildcardSubscriptionsNotSupported => {
-            "the broker takes no filter with wildcards"
+        ReasonCode::NotAuthorized => "the broker rejected the subscription: not authorized",
+        ReasonCode::TopicFilterInvalid => {
+            "the broker rejected the subscription: invalid topic filter"
         }
-        _ => "the broker refuses the subscription",
+        ReasonCode::QuotaExceeded => "the broker rejected the subscription: quota exceeded",
+        ReasonCode::SharedSubscriptionsNotSupported => {
+            "the broker does not support shared subscriptions"
+        }
+        ReasonCode::WildcardSubscriptionsNotSupported => {
+            "the broker does not support wildcard subscriptions"
+        }
+        _ => "the broker rejected the subscription",
     }
 }
 

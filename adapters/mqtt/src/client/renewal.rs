@@ -173,12 +173,12 @@ impl BrokerRenewer {
         let (mut refused, mut fresh) = (Vec::new(), Vec::new());
         for open in self.links.iter() {
             if config.broker(&open.broker).is_none() {
-                refused.push(fixed(&open.broker, "that it is there"));
+                refused.push(fixed(&open.broker, "removing the broker"));
             }
         }
         for broker in &config.brokers {
             let Some(at) = self.links.iter().position(|it| it.broker == broker.name) else {
-                refused.push(fixed(&broker.name, "that it is there"));
+                refused.push(fixed(&broker.name, "adding the broker"));
                 continue;
             };
             let open = &self.links[at];
@@ -193,11 +193,11 @@ impl BrokerRenewer {
             let (sources, sinks): (Vec<_>, Vec<_>) =
                 (sources.cloned().collect(), sinks.cloned().collect());
             let key = if broker.connections != 1 || !open.is_alone {
-                Some("what several `mqtt.connections` share")
+                Some("changing a broker that has several `mqtt.connections`")
             } else if broker.client_id != open.client_id {
                 Some("`mqtt.client_id`")
             } else if keeps(&sources, &sinks) && !open.keeps {
-                Some("whether a route there needs more than QoS 0")
+                Some("adding the first route that needs a persistent session")
             } else {
                 None
             };

@@ -157,7 +157,7 @@ impl Encoder {
 #[non_exhaustive]
 pub enum EncodeError {
     /// Above the peer's Maximum Packet Size, or above what four length bytes can say.
-    #[error("packet of {got_bytes} bytes, the peer takes {max_bytes}")]
+    #[error("packet of {got_bytes} bytes exceeds the peer's maximum of {max_bytes}")]
     TooLarge {
         /// Size of the packet in its smallest form.
         got_bytes: usize,
@@ -165,7 +165,7 @@ pub enum EncodeError {
         max_bytes: u32,
     },
     /// A field longer than its two-byte length can say.
-    #[error("{field} of {got_bytes} bytes, at most 65535 fit")]
+    #[error("{field} of {got_bytes} bytes exceeds the maximum of 65535")]
     FieldTooLong {
         /// Which one.
         field: &'static str,
@@ -173,13 +173,13 @@ pub enum EncodeError {
         got_bytes: usize,
     },
     /// The version has no such packet, or no such reason code: 3.1.1 only has a close there.
-    #[error("{packet} with this content does not exist in this version")]
+    #[error("this {packet} cannot be encoded in the connection's MQTT version")]
     NotInVersion {
         /// The packet.
         packet: PacketType,
     },
     /// A PUBLISH whose Packet Identifier does not go with its QoS.
-    #[error("packet identifier and qos do not go together")]
+    #[error("QoS 1 and 2 require a packet identifier, and QoS 0 must not have one")]
     PacketId,
 }
 

@@ -25,7 +25,7 @@ pub enum Violation {
     #[error("variable byte integer is not minimal")]
     VarintNotMinimal,
     /// The declared length is above our maximum; the body was never read.
-    #[error("packet of {got_bytes} bytes, at most {max_bytes}")]
+    #[error("packet of {got_bytes} bytes exceeds the maximum of {max_bytes}")]
     PacketTooLarge {
         /// Declared size, fixed header included.
         got_bytes: u32,
@@ -33,7 +33,7 @@ pub enum Violation {
         max_bytes: u32,
     },
     /// Fixed-header flags other than the ones the type prescribes.
-    #[error("flags {flags:#06b} on {packet}")]
+    #[error("invalid flags {flags:#06b} on {packet}")]
     ReservedFlags {
         /// The packet.
         packet: PacketType,
@@ -47,7 +47,7 @@ pub enum Violation {
         type_bits: u8,
     },
     /// A field ends behind the end of the packet.
-    #[error("field of {wanted_bytes} bytes where {left_bytes} are left")]
+    #[error("truncated packet: a field needs {wanted_bytes} bytes, but {left_bytes} remain")]
     Truncated {
         /// What the field needs.
         wanted_bytes: usize,
@@ -55,7 +55,7 @@ pub enum Violation {
         left_bytes: usize,
     },
     /// Bytes behind the last field.
-    #[error("{extra_bytes} bytes behind the last field")]
+    #[error("{extra_bytes} trailing bytes after the last field")]
     TrailingBytes {
         /// How many.
         extra_bytes: usize,
@@ -64,7 +64,7 @@ pub enum Violation {
     #[error("reserved connect flag is set")]
     ConnectReservedFlag,
     /// Will QoS 3, or will QoS or retain without a will.
-    #[error("connect flags {flags:#010b} contradict each other about the will")]
+    #[error("invalid will flags in connect flags {flags:#010b}")]
     WillFlags {
         /// The whole flag byte.
         flags: u8,
@@ -73,7 +73,7 @@ pub enum Violation {
     #[error("password without user name")]
     PasswordWithoutUserName,
     /// A will topic that no message may be published under.
-    #[error("will topic is empty or holds a wildcard")]
+    #[error("will topic is empty or contains a wildcard")]
     WillTopic,
     /// CONNECT came again.
     #[error("second CONNECT")]
@@ -94,7 +94,7 @@ pub enum Violation {
         level: u8,
     },
     /// Text that is not UTF-8, holds U+0000, or, in strict mode, a character the standard advises against.
-    #[error("bad text")]
+    #[error("invalid string")]
     Text(#[source] TextError),
     /// A property number the standard does not know.
     #[error("unknown property {id}")]
@@ -103,13 +103,13 @@ pub enum Violation {
         id: u32,
     },
     /// A property in a packet where it has no place.
-    #[error("property {property:?} does not belong there")]
+    #[error("property {property:?} is not allowed in this packet")]
     PropertyMisplaced {
         /// The property.
         property: PropertyId,
     },
     /// A property or the property block itself ends behind its end.
-    #[error("property needs {wanted_bytes} bytes where {left_bytes} are left")]
+    #[error("truncated property: it needs {wanted_bytes} bytes, but {left_bytes} remain")]
     PropertyLength {
         /// What it needs.
         wanted_bytes: usize,
@@ -132,10 +132,10 @@ pub enum Violation {
     #[error("authentication method is missing")]
     AuthMethodMissing,
     /// PUBLISH with QoS 3.
-    #[error("publish with qos 3")]
+    #[error("PUBLISH with QoS 3")]
     PublishQos3,
     /// PUBLISH with DUP and QoS 0.
-    #[error("publish with dup and qos 0")]
+    #[error("PUBLISH with DUP set at QoS 0")]
     DupWithQos0,
     /// Packet Identifier 0 where one is needed.
     #[error("packet identifier 0 on {packet}")]
@@ -144,16 +144,16 @@ pub enum Violation {
         packet: PacketType,
     },
     /// PUBLISH to a topic with a wildcard.
-    #[error("topic holds a wildcard")]
+    #[error("topic contains a wildcard")]
     TopicWildcard,
     /// Response Topic with a wildcard, or empty.
-    #[error("response topic is empty or holds a wildcard")]
+    #[error("response topic is empty or contains a wildcard")]
     ResponseTopic,
     /// PUBLISH without topic and without alias.
-    #[error("publish without topic and alias")]
+    #[error("PUBLISH has neither a topic nor a topic alias")]
     EmptyTopic,
     /// Topic Alias 0 or above what we announced.
-    #[error("topic alias {alias}, at most {max_alias}")]
+    #[error("topic alias {alias} is out of range (maximum {max_alias})")]
     TopicAliasRange {
         /// The alias.
         alias: u16,
@@ -167,16 +167,16 @@ pub enum Violation {
         alias: u16,
     },
     /// A client put a Subscription Identifier on a PUBLISH.
-    #[error("subscription identifier from a client")]
+    #[error("PUBLISH from a client contains a subscription identifier")]
     SubscriptionIdFromClient,
     /// QoS above the announced Maximum QoS.
-    #[error("qos above the maximum {max_qos:?}")]
+    #[error("QoS exceeds the maximum {max_qos:?}")]
     QosNotSupported {
         /// What we announced.
         max_qos: QoS,
     },
     /// RETAIN where retained messages are unavailable.
-    #[error("retain is not available")]
+    #[error("retained messages are not supported")]
     RetainNotSupported,
     /// SUBSCRIBE or UNSUBSCRIBE without a filter.
     #[error("{packet} without a filter")]
@@ -185,22 +185,22 @@ pub enum Violation {
         packet: PacketType,
     },
     /// Reserved option bits or QoS 3 in SUBSCRIBE.
-    #[error("subscription options {options:#010b}")]
+    #[error("invalid subscription options {options:#010b}")]
     SubscribeOptions {
         /// The option byte.
         options: u8,
     },
     /// Retain Handling 3.
-    #[error("retain handling 3")]
+    #[error("invalid retain handling value 3")]
     RetainHandling,
     /// A filter that is none: answered in SUBACK or UNSUBACK.
-    #[error("bad filter")]
+    #[error("invalid topic filter")]
     Filter(#[source] FilterError),
     /// A shared subscription with No Local.
-    #[error("no local on a shared subscription")]
+    #[error("No Local is not allowed on a shared subscription")]
     SharedNoLocal,
     /// A reason code that this packet may not carry.
-    #[error("reason code {code:#04x} on {packet}")]
+    #[error("invalid reason code {code:#04x} on {packet}")]
     AckCode {
         /// The packet.
         packet: PacketType,
@@ -208,13 +208,13 @@ pub enum Violation {
         code: u8,
     },
     /// CONNACK whose session-present byte is not 0 or 1, or claims a session beside a refusal.
-    #[error("connack acknowledge flags {flags:#010b}")]
+    #[error("invalid CONNACK flags {flags:#010b}")]
     ConnackFlags {
         /// The byte.
         flags: u8,
     },
     /// A packet that only the other side may send.
-    #[error("{packet} came from the wrong side")]
+    #[error("{packet} is not allowed in this direction")]
     WrongDirection {
         /// The packet.
         packet: PacketType,
@@ -223,10 +223,10 @@ pub enum Violation {
     #[error("unexpected AUTH")]
     UnexpectedAuth,
     /// DISCONNECT raises a Session Expiry Interval of 0.
-    #[error("session expiry raised from 0")]
+    #[error("DISCONNECT sets a session expiry, but the expiry in CONNECT was 0")]
     SessionExpiryRaised,
     /// A topic with more levels or bytes than we take.
-    #[error("topic of {got} {unit}, at most {max}")]
+    #[error("topic of {got} {unit} exceeds the maximum of {max}")]
     TopicTooBig {
         /// What it has.
         got: usize,
@@ -238,7 +238,7 @@ pub enum Violation {
         packet_id: Option<PacketId>,
     },
     /// More User Properties, in number or bytes, than we take on a message.
-    #[error("{got} {unit} of user properties, at most {max}")]
+    #[error("{got} {unit} of user properties exceed the maximum of {max}")]
     UserPropertyQuota {
         /// What it has.
         got: usize,
@@ -265,10 +265,10 @@ pub enum Violation {
     #[error("keep alive expired")]
     KeepAliveTimeout,
     /// No CONNECT within the handshake deadline; closed without an answer.
-    #[error("no CONNECT in time")]
+    #[error("timed out waiting for CONNECT")]
     ConnectTimeout,
     /// CONNECT names an Authentication Method that we do not serve.
-    #[error("authentication method is not served")]
+    #[error("unsupported authentication method")]
     AuthMethodUnsupported,
     /// 3.1.1: empty ClientID without Clean Session.
     #[error("empty client identifier needs a clean session")]

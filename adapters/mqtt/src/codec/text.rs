@@ -136,22 +136,22 @@ fn is_disallowed(c: char) -> bool {
 #[non_exhaustive]
 pub enum TextError {
     /// Not UTF-8 (surrogates included), from this byte on.
-    #[error("not utf-8 after {valid_bytes} bytes")]
+    #[error("invalid UTF-8 after {valid_bytes} bytes")]
     NotUtf8 {
         /// Bytes before the fault.
         valid_bytes: usize,
     },
     /// U+0000 is forbidden everywhere.
-    #[error("text holds U+0000")]
+    #[error("string contains U+0000")]
     Nul,
     /// Strict mode only: a control character or a noncharacter.
-    #[error("text holds U+{code_point:04X}")]
+    #[error("string contains U+{code_point:04X}")]
     Disallowed {
         /// The character's code point.
         code_point: u32,
     },
     /// Longer than a two-byte length can say.
-    #[error("text of {got_bytes} bytes, at most 65535 fit")]
+    #[error("string of {got_bytes} bytes exceeds the maximum of 65535")]
     TooLong {
         /// Its length.
         got_bytes: usize,

@@ -324,10 +324,10 @@ pub enum TopicError {
     #[error("topic is empty")]
     Empty,
     /// `+` or `#`.
-    #[error("topic holds a wildcard")]
+    #[error("topic contains a wildcard")]
     Wildcard,
     /// No MQTT string at all.
-    #[error("topic is no legal text")]
+    #[error("topic is not a valid MQTT string")]
     Text(#[from] TextError),
 }
 
@@ -342,25 +342,25 @@ pub enum FilterError {
     #[error("# is not the last level")]
     HashNotLast,
     /// `+` or `#` shares its level with other characters.
-    #[error("a wildcard shares its level")]
+    #[error("a wildcard must be a whole topic level")]
     WildcardNotAlone,
     /// `$share//...`
     #[error("share name is empty")]
     ShareNameEmpty,
     /// Longer than 64 bytes.
-    #[error("share name of {got_bytes} bytes, at most 64")]
+    #[error("share name of {got_bytes} bytes exceeds the maximum of 64")]
     ShareNameTooLong {
         /// Its length.
         got_bytes: usize,
     },
     /// `+` or `#` in the share name.
-    #[error("share name holds a wildcard")]
+    #[error("share name contains a wildcard")]
     ShareNameWildcard,
     /// `$share/name` with nothing behind it.
     #[error("shared subscription without a filter")]
     ShareWithoutFilter,
     /// More levels than anything here looks at.
-    #[error("filter of {levels} levels, at most {max_levels}")]
+    #[error("filter of {levels} levels exceeds the maximum of {max_levels}")]
     TooDeep {
         /// Levels counted.
         levels: usize,
@@ -368,7 +368,7 @@ pub enum FilterError {
         max_levels: usize,
     },
     /// No MQTT string at all.
-    #[error("filter is no legal text")]
+    #[error("filter is not a valid MQTT string")]
     Text(#[from] TextError),
 }
 

@@ -36,7 +36,7 @@ impl From<Refused> for ConfigError {
 #[non_exhaustive]
 pub enum Refused {
     /// Nothing to serve.
-    #[error("no listener")]
+    #[error("no listener is configured")]
     NoListener,
     /// Names are unique.
     #[error("listener {name:?} is defined twice")]
@@ -51,7 +51,7 @@ pub enum Refused {
         name: Box<str>,
     },
     /// What sessions share is made once.
-    #[error("listener {listener:?}: `{key}` changes only with a restart")]
+    #[error("listener {listener:?}: changing `{key}` requires a restart")]
     Fixed {
         /// The listener.
         listener: Box<str>,
@@ -59,7 +59,7 @@ pub enum Refused {
         key: &'static str,
     },
     /// What belongs to our session at a broker is said once.
-    #[error("broker {broker:?}: {what} changes only with a restart")]
+    #[error("broker {broker:?}: {what} requires a restart")]
     FixedBroker {
         /// The broker.
         broker: Box<str>,
@@ -73,7 +73,7 @@ pub enum Refused {
         name: Box<str>,
     },
     /// A route names a broker that is not there.
-    #[error("route {route:?}: no MQTT broker is called {broker:?}")]
+    #[error("route {route:?}: there is no MQTT broker named {broker:?}")]
     UnknownBroker {
         /// The route.
         route: Box<str>,
@@ -82,14 +82,14 @@ pub enum Refused {
     },
     /// What the broker kept for us would be thrown away at every connect. [mqtt 14 R15]
     #[error(
-        "route {route:?}: at-least-once from a broker needs its session: clean_start loses messages at every reconnect"
+        "route {route:?}: at-least-once delivery from a broker needs a persistent session; turn off mqtt.clean_start"
     )]
     CleanStart {
         /// The route.
         route: Box<str>,
     },
     /// A route or grant names a listener that is not there.
-    #[error("{by}: no MQTT listener is called {listener:?}")]
+    #[error("{by}: there is no MQTT listener named {listener:?}")]
     UnknownListener {
         /// What names it.
         by: Box<str>,
@@ -97,7 +97,7 @@ pub enum Refused {
         listener: Box<str>,
     },
     /// A value outside the range that the protocol or this version can honour.
-    #[error("{at}: {got} is outside {min}..={max}")]
+    #[error("{at}: {got} is out of range; use a value from {min} to {max}")]
     OutOfRange {
         /// Which key.
         at: Box<str>,
@@ -109,14 +109,16 @@ pub enum Refused {
         max: u64,
     },
     /// Nobody could log in. [mqtt 14 R6]
-    #[error("listener {listener:?}: auth is empty; spell out \"anonymous\" to allow everybody")]
+    #[error(
+        "listener {listener:?}: auth is empty; add a method, or \"anonymous\" to allow clients without credentials"
+    )]
     NoAuth {
         /// The listener.
         listener: Box<str>,
     },
     /// A password would cross a network in clear. [mqtt 14 R6]
     #[error(
-        "listener {listener:?}: password without TLS off loopback; add tls or allow_plaintext_password"
+        "listener {listener:?}: passwords would cross the network unencrypted; add tls or set allow_plaintext_password"
     )]
     PlaintextPassword {
         /// The listener.
@@ -131,21 +133,25 @@ pub enum Refused {
         listener: Box<str>,
     },
     /// A password listener without a file has no users.
-    #[error("listener {listener:?}: auth \"password\" needs a credential file of its tenant")]
+    #[error(
+        "listener {listener:?}: auth \"password\" or \"scram\" needs a credential file for the listener's tenant"
+    )]
     NoCredentials {
         /// The listener.
         listener: Box<str>,
     },
     /// One client could stop all publishers. [mqtt 14 R12]
     #[error(
-        "listener {listener:?}: queue_full \"block\" needs queue_block_for, the principals that may hold publishers up"
+        "listener {listener:?}: queue_full \"block\" needs queue_block_for, the subscribers that may block publishers"
     )]
     BlockForNobody {
         /// The listener.
         listener: Box<str>,
     },
     /// Listeners of one group mean one session by one key. [mqtt 14 R7]
-    #[error("listeners {first:?} and {second:?} of one group differ in {what}")]
+    #[error(
+        "listeners {first:?} and {second:?} are in the same group and must have the same {what}"
+    )]
     GroupDiffers {
         /// One listener.
         first: Box<str>,
@@ -155,13 +161,13 @@ pub enum Refused {
         what: &'static str,
     },
     /// The route stands in the wrong list or asks for a pattern of the other direction.
-    #[error("route {route:?}: pattern does not fit a route in this direction")]
+    #[error("route {route:?}: the pattern is not valid in this direction")]
     WrongPattern {
         /// The route.
         route: Box<str>,
     },
     /// A level its destination cannot give. [mqtt 14 R2, gateway 8]
-    #[error("route {route:?}: ack_on cannot be reached here: {why}")]
+    #[error("route {route:?}: unsupported acknowledgement settings: {why}")]
     AckOn {
         /// The route.
         route: Box<str>,
@@ -175,7 +181,7 @@ pub enum Refused {
         listener: Box<str>,
     },
     /// The kernel names the peer of a Unix socket and of nothing else, and TLS is not served there. [mqtt 9.1]
-    #[error("listener {listener:?}: {what} and bind = {bind} do not fit")]
+    #[error("listener {listener:?}: {what} cannot be used with bind = {bind}")]
     UnixSocket {
         /// The listener.
         listener: Box<str>,
@@ -185,13 +191,13 @@ pub enum Refused {
         bind: Bind,
     },
     /// SCRAM is a feature of the build. [mqtt R13]
-    #[error("listener {listener:?}: this build has no SCRAM: the feature `scram` is off")]
+    #[error("listener {listener:?}: auth \"scram\" needs a build with the `scram` feature")]
     NoScram {
         /// The listener.
         listener: Box<str>,
     },
     /// A shared filter has no meaning on a route. [mqtt 14 R5]
-    #[error("route {route:?}: a route filter may not be shared")]
+    #[error("route {route:?}: the filter must not be a shared subscription ($share/...)")]
     SharedFilter {
         /// The route.
         route: Box<str>,
@@ -205,13 +211,13 @@ pub enum Refused {
         listener: Box<str>,
     },
     /// Request and reply routes never wait for ever. [reconciled R6]
-    #[error("route {route:?}: timeout may not be off on a request or reply route")]
+    #[error("route {route:?}: a request or reply route needs a timeout")]
     NoTimeout {
         /// The route.
         route: Box<str>,
     },
     /// The fabric does not know the route.
-    #[error("route {route:?}: the fabric refuses it")]
+    #[error("route {route:?}: failed to attach to the route")]
     Fabric {
         /// The route.
         route: Box<str>,
@@ -229,7 +235,7 @@ pub enum Refused {
         source: crate::auth::PasswordFileError,
     },
     /// A certificate, key or CRL that cannot be used.
-    #[error("tls of listener {listener:?}")]
+    #[error("listener {listener:?}: invalid TLS configuration")]
     Tls {
         /// The listener.
         listener: Box<str>,
@@ -523,13 +529,13 @@ impl IngressRoute {
             })
         };
         if pattern == Pattern::Publish && ack_on != AckOn::Sent {
-            cannot("a weida fan-out gives sent and no more");
+            cannot("the publish pattern supports only ack_on = \"sent\"");
         }
         if pattern != Pattern::Request && ack_on == AckOn::Reply {
-            cannot("only a request route has a reply");
+            cannot("ack_on = \"reply\" needs a request route");
         }
         if self.route.delivery == DeliveryClass::AtLeastOnce && ack_on == AckOn::Sent {
-            cannot("at-least-once needs at least receipt");
+            cannot("at-least-once delivery needs ack_on = \"receipt\" or higher");
         }
         if pattern == Pattern::Request && self.route.timeout.is_none() {
             refused.push(Refused::NoTimeout { route: route() });
@@ -552,13 +558,13 @@ impl EgressRoute {
             if matches!(ack_on, AckOn::Processed | AckOn::Reply) {
                 refused.push(Refused::AckOn {
                     route: route(),
-                    why: "a client acknowledges the packet, and its session that it is kept; no more",
+                    why: "MQTT subscribers cannot confirm ack_on = \"processed\" or \"reply\"",
                 });
             }
             if ack_on == AckOn::Receipt && self.qos == 0 {
                 refused.push(Refused::AckOn {
                     route: route(),
-                    why: "QoS 0 is never acknowledged",
+                    why: "QoS 0 is never acknowledged; set to.qos to 1 or 2",
                 });
             }
         } else if self.route.timeout.is_none() {

@@ -124,7 +124,7 @@ pub(crate) fn prepare(socket: impl AsFd) {
         .set_tcp_nodelay(true)
         .and_then(|()| socket.set_tcp_keepalive(&keepalive));
     if let Err(error) = set {
-        debug!(%error, "socket options not set");
+        debug!(%error, "failed to set socket options");
     }
 }
 
@@ -161,7 +161,7 @@ impl Drop for SocketFile {
         if there.is_ok_and(|there| there == self.made)
             && let Err(error) = fs::remove_file(&self.path)
         {
-            warn!(path = %self.path.display(), %error, "socket file not removed");
+            warn!(path = %self.path.display(), %error, "failed to remove socket file");
         }
     }
 }

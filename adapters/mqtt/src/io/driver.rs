@@ -303,7 +303,7 @@ impl<I: Intakes> Driver<I> {
                 }
                 // The transport's own rules were broken, and it has a goodbye of its own for that.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                    debug!(%error, "closed: the transport's rules were broken");
+                    debug!(%error, "closing connection: transport protocol error");
                     return Err(End::told(Closed::Malformed, ReasonCode::MalformedPacket));
                 }
                 Poll::Ready(Ok(0) | Err(_)) => return Err(End::LOST),
@@ -384,7 +384,7 @@ impl<I: Intakes> Driver<I> {
         let written = self.connection.write(packet, self.write.control());
         if let Err(error) = written {
             // Too large for the client even without its optional parts: it cannot be served.
-            debug!(%error, "an answer does not fit the client");
+            debug!(%error, "control packet exceeds the client's maximum packet size");
             return Err(End::told(Closed::ProtocolError, ReasonCode::PacketTooLarge));
         }
         match packet.packet_type() {
@@ -443,7 +443,7 @@ impl<I: Intakes> Driver<I> {
         if self.cramped && budget.is_exceeded() && self.read.bytes.len() > BATCH_BYTES {
             info!(
                 bytes = self.read.bytes.len(),
-                "closed: all clients together hold max_held_bytes"
+                "closing connection: limits.max_held_bytes exceeded"
             );
             return Err(End::told(Closed::Limit, ReasonCode::QuotaExceeded));
         }
@@ -513,7 +513,7 @@ impl<I: Intakes> Driver<I> {
             .unanswered_since
             .is_some_and(|since| now >= since + UNANSWERED)
         {
-            info!("closed: the client sends again what no route has answered");
+            info!("closing connection so that the client resends unacknowledged messages");
             return Err(End::told(Closed::Unanswered, ReasonCode::UnspecifiedError));
         }
         // While we do not read it, a client's silence is ours: its pings may wait in the socket.

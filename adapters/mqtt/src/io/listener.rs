@@ -152,7 +152,7 @@ impl<I: Intakes> Listener<I> {
                         });
                     }
                     host.metrics.accept_retries.add(1);
-                    debug!(%at, error = %source, "accept failed, trying again");
+                    debug!(%at, error = %source, "accept failed, retrying");
                     if next == Next::Later {
                         tokio::select! {
                             biased;
@@ -182,7 +182,7 @@ impl<I: Intakes> Listener<I> {
         let cut = match timeout_at(deadline, ended).await {
             Ok(()) => 0,
             Err(_) => {
-                warn!(listener = %site.now().name, cut = connections.len(), "drain deadline passed");
+                warn!(listener = %site.now().name, cut = connections.len(), "drain timed out with connections still open");
                 connections.len()
             }
         };
@@ -202,7 +202,7 @@ fn report(joined: Result<(), tokio::task::JoinError>) {
     if let Err(error) = joined
         && error.is_panic()
     {
-        tracing::error!(%error, "a connection's task panicked");
+        tracing::error!(%error, "connection task panicked");
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn restore<I: Intakes>(
     if homeless > 0 {
         warn!(
             sessions = homeless,
-            "sessions of listener groups that keep none now are left in the store until they expire"
+            "stored sessions belong to no listener with persistent sessions, keeping them until they expire"
         );
     }
     for (host, sharers) in hosts.iter().zip(shared) {
@@ -78,7 +78,9 @@ pub(crate) fn restore<I: Intakes>(
         } = revoked;
         info!(
             subscriptions,
-            messages, retained, "what is not granted any more is gone"
+            messages,
+            retained,
+            "removed stored subscriptions and messages that grants no longer allow"
         );
     }
     // Shared subscriptions without a member.
@@ -219,7 +221,7 @@ impl<I: Intakes> Host<I> {
         if homeless > 0 {
             warn!(
                 messages = homeless,
-                "there is no place for all retained messages of the last run"
+                "retained message limit reached, some stored messages were not restored"
             );
         }
         revoked

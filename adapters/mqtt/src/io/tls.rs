@@ -26,7 +26,7 @@ pub(crate) fn server_config(
         (ClientAuth::None, _) | (_, None) => builder.with_no_client_auth(),
         (wanted, Some(anchors)) => {
             let mut roots = RootCertStore::empty();
-            for anchor in certificates(anchors, "client anchors")? {
+            for anchor in certificates(anchors, "client CA certificates")? {
                 roots.add(anchor)?;
             }
             let mut verifier =

@@ -123,7 +123,7 @@ fn judge(read: &mut ReadBuffer, rules: &config::WebSocket) -> Option<Result<Vec<
             return no(too_large, "the request is larger than 8 KiB");
         }
         Ok(None) => return None,
-        Err(_) => return no(StatusCode::BAD_REQUEST, "this is no HTTP/1.1 request"),
+        Err(_) => return no(StatusCode::BAD_REQUEST, "invalid HTTP/1.1 request"),
     };
     drop(read.bytes.split_to(length));
     Some(accept(&request, rules))
@@ -133,11 +133,11 @@ fn judge(read: &mut ReadBuffer, rules: &config::WebSocket) -> Option<Result<Vec<
 fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
     let path = request.uri().path();
     if !rules.paths.iter().any(|allowed| **allowed == *path) {
-        let why = "nothing is served at this path";
+        let why = "no MQTT endpoint at this path";
         return Err(No::new(StatusCode::NOT_FOUND, why, Cause::NotAuthorized));
     }
     let Ok(mut response) = create_response(request) else {
-        let why = "MQTT is served here, over WebSocket version 13";
+        let why = "this endpoint serves MQTT and requires an upgrade to WebSocket version 13";
         return Err(No::new(
             StatusCode::UPGRADE_REQUIRED,
             why,
@@ -147,7 +147,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
     if let Some(origin) = request.headers().get(ORIGIN)
         && !is_allowed(origin, request.headers().get(HOST), &rules.origins)
     {
-        let why = "the origin of this page is not allowed";
+        let why = "this origin is not allowed";
         return Err(No {
             origin: Some(String::from_utf8_lossy(origin.as_bytes()).into()),
             ..No::new(StatusCode::FORBIDDEN, why, Cause::NotAuthorized)
@@ -159,7 +159,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
         .flat_map(|list| list.split(',').map(str::trim))
         .collect();
     let Some(spoken) = SUBPROTOCOLS.iter().find(|name| offered.contains(name)) else {
-        let why = "offer the subprotocol mqtt";
+        let why = "Sec-WebSocket-Protocol must include mqtt";
         return Err(No::new(StatusCode::BAD_REQUEST, why, Cause::Unsupported));
     };
     response
@@ -170,7 +170,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, No> {
     match write_response(&mut bytes, &response) {
         Ok(()) => Ok(bytes),
         Err(_) => {
-            let why = "the answer could not be written";
+            let why = "failed to write the handshake response";
             Err(No::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 why,

@@ -109,7 +109,7 @@ impl AsyncRead for WebSocket {
                 Some(End::Closed(_)) => return this.poll_flush_out(cx),
                 _ if this.said_close => return Pin::new(&mut this.stream).poll_read(cx, buf),
                 Some(End::Fault(code)) => {
-                    let what = format!("websocket fault {code}");
+                    let what = format!("WebSocket protocol error (close code {code})");
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, what)));
                 }
                 None if this.frames.ping.is_some() => {

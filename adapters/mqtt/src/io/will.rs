@@ -61,7 +61,7 @@ pub(super) fn publish<I: Intakes>(
             .refused(Op::Publish, Cause::NotAuthorized)
             .add(1);
         let key = owner.session().key();
-        info!(principal = %key.principal, topic = ?Claim(will.topic.as_str()), "will not published");
+        info!(principal = %key.principal, topic = ?Claim(will.topic.as_str()), "will message refused");
         return published(PublishResult::Refused);
     }
     let message = Arc::new(Message::new(will.clone(), now));

@@ -161,7 +161,7 @@ pub(crate) struct QueueShare {
 
 impl QueueShare {
     /// Takes a copy of `message`, or nothing when others need what is left.
-    #[must_use = "dropped, the content is given back"]
+    #[must_use = "dropping this releases the reserved bytes"]
     pub(crate) fn take(&mut self, message: &Message) -> Option<Body> {
         let alive = self.alive + message.cost();
         let (own, content) = parts(message);
@@ -180,7 +180,7 @@ impl QueueShare {
     }
 
     /// Takes a copy that was taken before, whatever others need.
-    #[must_use = "dropped, the content is given back"]
+    #[must_use = "dropping this releases the reserved bytes"]
     pub(crate) fn keep(&mut self, message: &Message) -> Body {
         let (own, content) = parts(message);
         self.alive += message.cost();

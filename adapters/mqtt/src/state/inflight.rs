@@ -35,7 +35,7 @@ enum Stage {
 
 /// No more may be in flight now: wait for an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{in_flight} messages in flight, at most {window}")]
+#[error("send window is full: {in_flight} of {window} messages in flight")]
 pub struct WindowFull {
     /// Unfinished messages.
     pub in_flight: usize,

@@ -165,7 +165,7 @@ impl Stored {
             sessions = sessions.len(),
             brokers = brokers.len(),
             retained = retained.values().map(Vec::len).sum::<usize>(),
-            "sessions of the last run are back"
+            "restored sessions from the store"
         );
         Ok(Self {
             writer: Arc::new(Writer::new(store, clock)),
@@ -325,10 +325,7 @@ impl Reader<'_> {
 
     async fn tidy(self) -> Result<(), StoreError> {
         if self.aside > 0 {
-            warn!(
-                rows = self.aside,
-                "rows of sessions could not be read; they are kept aside"
-            );
+            warn!(rows = self.aside, "quarantined unreadable session records");
         }
         if self.batch.is_empty() {
             return Ok(());

@@ -36,7 +36,7 @@ pub(super) async fn recall(
             Ok(copies) => return copies,
             Err(error) => {
                 if !std::mem::replace(&mut told, true) {
-                    warn!(err = %error, "queued messages cannot be read; their client waits");
+                    warn!(err = %error, "failed to read queued messages from the store, retrying");
                 }
                 sleep(PAUSE).await;
             }

@@ -290,7 +290,7 @@ impl Writer {
 
     /// Goes on until everything that gathered is written.
     async fn recover(&self, mut error: StoreError, bodies: &mut Bodies) -> Result<(), StoreError> {
-        warn!(err = %error, "sessions are not kept; who publishes to them waits");
+        warn!(err = %error, "failed to write sessions to the store, delaying acknowledgements");
         let mut pauses = 0;
         loop {
             if matches!(error, StoreError::Closed) {
@@ -319,7 +319,7 @@ impl Writer {
             }
         }
         self.condition.store(0, Ordering::Relaxed);
-        info!("sessions are kept again");
+        info!("session store recovered");
         Ok(())
     }
 

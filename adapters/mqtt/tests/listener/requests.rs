@@ -73,7 +73,7 @@ async fn mqtt_11_4_a_request_without_a_response_topic_says_so() {
     let said = ack.properties.reason_string.unwrap();
     assert_eq!(
         said.as_str(),
-        "this topic is a request: publish it with MQTT 5 and a Response Topic, and subscribe there for the answer"
+        "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply"
     );
 }
 

@@ -107,7 +107,7 @@ where
 
     /// A message of which only the head is there. It is answered like one that a route refused.
     pub(super) fn on_too_large(&mut self, publish: &Publish, payload_bytes: usize) {
-        debug!(payload_bytes, "a message of the broker is too large");
+        debug!(payload_bytes, "message from broker is too large");
         let read = self.memory.ends.lose(publish, payload_bytes);
         let verdict = match read {
             true => Verdict::Refused(RefusedPublish::new(
@@ -160,7 +160,7 @@ where
                 // Refused for good and counted in its route: the broker has nothing to keep.
                 Verdict::Refused(refused) => (refused.code, PublishResult::Refused),
                 Verdict::Withheld => {
-                    debug!(%packet_id, "a message waits for the broker to send it again");
+                    debug!(%packet_id, "message not acknowledged, waiting for the broker to redeliver it");
                     self.withheld_at.get_or_insert(self.now);
                     self.memory.inbox.withheld(&owed);
                     let metrics = &self.memory.metrics;
@@ -195,7 +195,7 @@ where
             };
             publish.properties.subscription_ids = subscription.into_iter().collect();
             let (_, offered) = self.offer(&mut publish, None);
-            debug!(?offered, "a retained message is gone");
+            debug!(?offered, "retained message was removed at the broker");
         }
     }
 }

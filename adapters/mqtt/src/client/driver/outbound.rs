@@ -180,7 +180,7 @@ where
     }
 
     fn unsendable(&self, error: EncodeError) -> Fate {
-        debug!(%error, "a message cannot be sent to this broker");
+        debug!(%error, "failed to encode message for the broker");
         match error {
             EncodeError::TooLarge { .. } => {
                 self.memory.metrics.too_large_for_peer.add(1);

@@ -36,7 +36,10 @@ where
         match self.connection.beat(now.into_std()) {
             Beat::Ask => self.answer(&Packet::Pingreq)?,
             Beat::Dead if heard => {
-                return Err(End::new(Ended::Silent, "the broker does not answer"));
+                return Err(End::new(
+                    Ended::Silent,
+                    "the broker did not respond to a keep-alive ping",
+                ));
             }
             Beat::Dead | Beat::Until(_) => {}
         }
@@ -44,9 +47,9 @@ where
             let stall_timeout = self.memory.broker.stall_timeout;
             let why = match self.withheld_at {
                 Some(at) if at + stall_timeout <= now => {
-                    "a message was not taken: the broker sends it again on the next connection"
+                    "a route did not accept a message; reconnecting so that the broker redelivers it"
                 }
-                _ => "the broker acknowledges nothing any more",
+                _ => "the broker sent no acknowledgement within stall_timeout",
             };
             return Err(End::new(Ended::Stalled, why).saying(ReasonCode::UnspecifiedError));
         }

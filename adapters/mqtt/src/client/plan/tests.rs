@@ -106,7 +106,7 @@ async fn mqtt_13_9_at_most_32_filters_a_packet_and_a_refusal_is_asked_again_afte
         .map(|(_, filters)| filters.len())
         .collect();
     assert_eq!(sizes, [32, 32, 6]);
-    let refused = Standing::Refused("the broker does not allow us this filter");
+    let refused = Standing::Refused("the broker rejected the subscription: not authorized");
     assert!(plan.standings().all(|(_, it)| it == refused));
     assert_eq!(plan.ask_again_at(), Some(begun + ASK_AGAIN));
     plan.ask_again();
@@ -130,8 +130,8 @@ async fn mqtt_13_4_what_the_broker_does_not_grant_is_said_of_the_route() {
     assert_eq!(
         refused,
         [
-            Standing::Refused("the broker takes no filter with wildcards"),
-            Standing::Refused("the broker has no shared subscriptions"),
+            Standing::Refused("the broker does not support wildcard subscriptions"),
+            Standing::Refused("the broker does not support shared subscriptions"),
             Standing::Refused(LOWER_QOS),
         ]
     );
@@ -171,7 +171,7 @@ async fn mqtt_13_9_a_refused_wide_filter_leaves_the_narrow_ones() {
         names(asked(&mut plan, ReasonCode::GrantedQos1)),
         ["a/b", "c"]
     );
-    let refused = Standing::Refused("the broker refuses the subscription");
+    let refused = Standing::Refused("the broker rejected the subscription");
     let standings: Vec<_> = plan.standings().map(|(_, it)| it).collect();
     assert_eq!(standings, [refused, Standing::Granted, Standing::Granted]);
     plan.ask_again();

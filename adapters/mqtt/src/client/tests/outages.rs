@@ -284,8 +284,13 @@ async fn mqtt_13_18_a_second_process_with_our_name_is_left_alone() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     let status = world.metrics.status();
     assert_eq!(status.state, BrokerState::Broken);
-    assert_eq!(status.reason, Some("another process uses our client_id"));
-    let broken = Reach::Broken("another process uses our client_id");
+    assert_eq!(
+        status.reason,
+        Some("another client connected with the same client ID; set a unique mqtt.client_id")
+    );
+    let broken = Reach::Broken(
+        "another client connected with the same client ID; set a unique mqtt.client_id",
+    );
     assert_eq!(world.fabric.reach_of("in"), Some(broken));
     world.dialled().await;
     assert_eq!(begun.elapsed().as_secs(), 300);

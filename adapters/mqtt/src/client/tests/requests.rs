@@ -204,7 +204,9 @@ async fn mqtt_n9_requests_over_a_3_1_1_broker_do_not_run() {
     peer.settle().await;
     peer.publish("ask/life", "42?", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let broken = Some(Reach::Broken("MQTT 3.1.1 has no Response Topic"));
+    let broken = Some(Reach::Broken(
+        "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1",
+    ));
     for route in ["ask", "devices"] {
         assert_eq!(world.fabric.reach_of(route), broken, "{route}");
     }

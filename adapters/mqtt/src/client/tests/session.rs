@@ -131,7 +131,7 @@ async fn mqtt_13_9_a_refused_filter_breaks_its_route_alone() {
     peer.suback(&subscribe, codes).await;
     peer.publish("g", "", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let why = "the broker does not allow us this filter";
+    let why = "the broker rejected the subscription: not authorized";
     assert_eq!(world.fabric.reach_of("good"), Some(Reach::Here));
     assert_eq!(world.fabric.reach_of("bad"), Some(Reach::Broken(why)));
     let begun = Instant::now();
@@ -181,7 +181,10 @@ async fn mqtt_13_13_a_refused_login_is_broken_and_tried_slowly() {
     let begun = Instant::now();
     tokio::time::sleep(Duration::from_millis(1)).await;
     let status = world.metrics.status();
-    let refused = (BrokerState::Broken, Some("the broker refuses our login"));
+    let refused = (
+        BrokerState::Broken,
+        Some("the broker rejected the login: bad user name or password"),
+    );
     assert_eq!((status.state, status.reason), refused);
     assert_eq!(world.metrics.ended(Ended::Refused).get(), 1);
     world.dialled().await;

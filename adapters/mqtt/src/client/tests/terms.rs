@@ -48,7 +48,9 @@ async fn mqtt_13_4_a_route_above_the_maximum_qos_is_broken_or_lowered() {
     for (cap, reach) in [
         (
             QosCap::Refuse,
-            Reach::Broken("the broker takes a lower QoS only"),
+            Reach::Broken(
+                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
+            ),
         ),
         (QosCap::Lower, Reach::Here),
     ] {
@@ -90,7 +92,7 @@ async fn mqtt_13_4_retained_messages_go_where_they_are_kept() {
             assert!(peer.expect_publish().await.retain);
         } else {
             peer.settle().await;
-            let why = "the broker keeps no retained messages";
+            let why = "the broker does not support retained messages; remove to.retain";
             assert_eq!(world.fabric.reach_of("out"), Some(Reach::Broken(why)));
         }
         world.stop().await;

@@ -43,11 +43,15 @@ impl End {
         // A 3.1.1 client hears no announcement and no code: the log is all there is.
         match reason {
             ReasonCode::QosNotSupported | ReasonCode::RetainNotSupported => {
-                info!(rule = violation.rule(), %violation, "closed: not available here");
+                info!(rule = violation.rule(), %violation, "closing connection: unsupported QoS or retain flag");
             }
             // A client that went away without a word is an everyday matter.
-            ReasonCode::KeepAliveTimeout => debug!(%violation, "closed: silence"),
-            _ => info!(rule = violation.rule(), %violation, "closed: the client broke a rule"),
+            ReasonCode::KeepAliveTimeout => {
+                debug!(%violation, "closing connection: keep-alive timeout")
+            }
+            _ => {
+                info!(rule = violation.rule(), %violation, "closing connection: protocol violation")
+            }
         }
         let closed = match reason {
             ReasonCode::KeepAliveTimeout => Closed::KeepAlive,

@@ -161,7 +161,7 @@ impl<I: Intakes> Driver<I> {
                 Ok(token) => kept = token,
                 Err(NoPlace) => {
                     let refused = RefusedPublish::new(ReasonCode::QuotaExceeded, Cause::Limit)
-                        .because("no further topic can be retained");
+                        .because("retained message limit reached");
                     self.tell_refused(refused, Some(&publish.topic));
                     return (Verdict::Refused(refused), Offered::default());
                 }
@@ -327,7 +327,7 @@ impl<I: Intakes> Driver<I> {
                 info!(
                     cause = refused.cause.as_str(),
                     why = refused.why,
-                    "3.1.1 publish refused by closing"
+                    "closing connection: MQTT 3.1.1 publish refused"
                 );
                 Err(End::silent(Closed::Refused))
             }
@@ -358,7 +358,7 @@ impl<I: Intakes> Driver<I> {
         let topic = topic.map(|topic| tracing::field::debug(Claim(topic.as_str())));
         if self.told & bit == 0 {
             let principal = &self.session.key().principal;
-            info!(%principal, topic, cause, %code, why, "publish refused; further ones of this client are logged at debug");
+            info!(%principal, topic, cause, %code, why, "publish refused; repeats from this client are logged at debug level");
         } else {
             debug!(topic, cause, %code, why, "publish refused");
         }

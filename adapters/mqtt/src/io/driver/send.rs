@@ -170,7 +170,7 @@ impl<I: Intakes> Driver<I> {
             Err(SendError::WindowFull(_)) => Ok(Written::Waits),
             Err(SendError::Encode(error)) => {
                 // Not sent, counted, and done: the queue moves on. [MQTT-3.1.2-24]
-                debug!(%error, "copy does not fit the client");
+                debug!(%error, "dropped message that cannot be encoded for the client");
                 let metrics = &self.host.metrics;
                 metrics.too_large_for_peer.add(1);
                 metrics
