@@ -1,25 +1,27 @@
-//! What every adapter shares: envelopes, the fabric seam, names, outcomes, stores.
+//! Types and traits shared by the weida gateway and its protocol adapters.
 //!
-//! An adapter turns one foreign protocol into [`Envelope`]s and back. It sees weida only as a [`Fabric`]: it calls the
-//! [`RouteService`] of a route with what the foreign side sent, and takes [`Deliveries`] for what goes the other way. The
-//! answer is an [`Outcome`] both times, and it is given last: a source hears "done" when [`Outcome::satisfies`] its route.
+//! An adapter reaches the gateway through the [`Fabric`] trait. It converts each incoming message
+//! to an [`Envelope`] and calls the route's [`RouteService`], and it reads outgoing messages from
+//! [`Deliveries`]. In both directions the result is an [`Outcome`]. The source is acknowledged only
+//! when that outcome [satisfies](Outcome::satisfies) the route's acknowledgement level.
 //!
-//! This crate opens no socket, knows no protocol and starts no task of its own.
+//! This crate contains no protocol code and opens no sockets.
 //!
-//! | Question | File |
+//! | Area | Modules |
 //! | --- | --- |
-//! | What travels? | [`envelope`]; how a repetition is known: [`message_id`]; piece by piece: [`body`] |
-//! | Under which rule? | [`route`] |
-//! | How is it named on the other side? | [`names`] |
-//! | Which header names are ours alone? | [`reserved`] |
-//! | What became of it? | [`outcome`], counted by [`ledger`]; the word a failed requester hears: [`no_answer`] |
-//! | How do adapters and weida meet? | [`fabric`]; `memory` for tests |
-//! | Whose is it? | [`session`] |
-//! | What outlives a connection? | [`store`] |
-//! | How much, how long? | [`limits`], [`backoff`], [`scope`], [`pressure`], [`newcomers`] |
-//! | What do operators see? | [`metrics`] |
+//! | Messages | [`envelope`], [`body`], [`message_id`], [`reserved`] |
+//! | Route settings | [`route`] |
+//! | Topic mapping and templates | [`names`] |
+//! | Delivery results and counters | [`outcome`], [`no_answer`], [`ledger`] |
+//! | Interface to the gateway | [`fabric`]; `memory` for tests |
+//! | Sessions and persistence | [`session`], [`store`] |
+//! | Resource limits | [`limits`], [`pressure`], [`newcomers`] |
+//! | Tasks and reconnects | [`scope`], [`backoff`] |
+//! | Metric names | [`metrics`] |
 //!
-//! # An ingress route, from the adapter's side
+//! # Example
+//!
+//! Pass an incoming message to a route:
 //!
 //! ```
 //! use bytes::Bytes;
@@ -28,10 +30,10 @@
 //! use weida_bridge::names::{Captures, Space, Template, WEIDA};
 //! use weida_bridge::{AckOn, DropCause, Envelope, RouteService, Outcome, RouteId};
 //!
-//! // The adapter's own name space, as data.
+//! // The topic syntax of the adapter's protocol.
 //! const SLASHES: Space = Space::new('/').one("+").rest("#").reserve("+#\0").refuse_empty();
 //!
-//! /// Hands one message on and says whether its source may be told "done".
+//! /// Forwards a message and returns whether to acknowledge it.
 //! async fn bridge(ingress: &mut RouteService, template: &Template, name: &str, payload: Bytes) -> bool {
 //!     let captures = Captures::new(&SLASHES, "plant/#", name);
 //!     let topic = match template.render(&captures).map(weida_core::Topic::new) {
@@ -43,7 +45,7 @@
 //!         }
 //!     };
 //!     let envelope = Envelope::new(RouteId::new("readings"), topic, payload, Instant::now());
-//!     // Not ready: this source's messages wait, never its pings or acknowledgements.
+//!     // Backpressure: a real adapter keeps handling pings and acknowledgements while it waits.
 //!     let Ok(ready) = ingress.ready().await else { return false };
 //!     ready.call(envelope).await.is_ok_and(|outcome| outcome.satisfies(AckOn::Receipt))
 //! }

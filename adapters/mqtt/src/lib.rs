@@ -1,22 +1,20 @@
-//! MQTT 3.1.1 and 5.0 for the weida gateway: server, sessions and routes.
+//! The MQTT 3.1.1 and 5.0 adapter of the weida gateway.
 //!
-//! A listener is a complete MQTT server for its own clients and the source and sink of routes.
-//! It sees weida only as a [`weida_bridge::Fabric`].
+//! [`MqttAdapter`] is an MQTT server with persistent sessions. Its clients exchange messages with
+//! each other and, through a [`weida_bridge::Fabric`], with the gateway's routes.
 //!
-//! | Question | Where |
+//! | Module | Contents |
 //! | --- | --- |
-//! | Which bytes? | [`codec`] |
-//! | Which packet is legal when? | [`state`] |
-//! | What outlives a packet: subscriptions, queues, takeover? | `session`, `router` |
-//! | What is on the disk? | [`store`] |
-//! | Sockets, TLS, the loop of one connection | `io` |
-//! | Routes, names, acknowledgements across weida | `bridge` |
-//! | What does it say about itself? | `sys`, [`metrics`] |
-//! | Existing brokers, dialled | [`client`] |
-//! | Who may do what? | `auth`, `acl` |
-//! | What is it told, and what does it refuse? | [`config`] |
+//! | [`config`] | Listener, grant and route settings, and their validation |
+//! | [`client`] | Connections to existing brokers |
+//! | [`codec`] | Packet encoding and decoding, without I/O |
+//! | [`state`] | Connection state machines, without I/O |
+//! | [`store`] | Persistence of sessions and retained messages |
+//! | [`metrics`] | Listener metrics |
 //!
-//! # A listener for everybody on this machine
+//! # Example
+//!
+//! Run a server that accepts anonymous clients on loopback:
 //!
 //! ```no_run
 //! # async fn demo(stop: tokio_util::sync::CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
