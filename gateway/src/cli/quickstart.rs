@@ -19,26 +19,29 @@ use crate::supervisor::{self, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Folder for the configuration and the key; made when it is not there.
+    /// Directory for the configuration and the key. Created if it does not exist.
     #[arg(long, value_name = "DIR", default_value = "weida-gateway-data")]
     data_dir: PathBuf,
-    /// Where MQTT clients connect; port 0 lets the system choose. Default 127.0.0.1:1883, or the next port when that is taken.
+    /// Listen address for MQTT clients; port 0 picks a free port. Default: 127.0.0.1:1883, or the
+    /// next free port.
     #[arg(long, value_name = "ADDR", value_parser = address)]
     mqtt: Option<SocketAddr>,
-    /// Where weida peers connect. Default 127.0.0.1:7443, or the next one.
+    /// Listen address for weida peers. Default: 127.0.0.1:7443, or the next free port.
     #[arg(long, value_name = "ADDR", value_parser = address)]
     weida: Option<SocketAddr>,
-    /// The page, health and metrics. Default 127.0.0.1:7480, or the next one.
+    /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480, or the
+    /// next free port.
     #[arg(long, value_name = "ADDR", value_parser = address)]
     admin: Option<SocketAddr>,
     /// Print one line of JSON instead of text.
     #[arg(long)]
     json: bool,
-    /// Send a message each way first, without any other program, and go on sending some for the dashboard: MQTT, AMQP 1.0, ZeroMQ and
-    /// weida; with --nats NATS too.
+    /// Run built-in clients that keep messages moving over MQTT, AMQP 1.0, ZeroMQ and weida until
+    /// Ctrl-C.
     #[arg(long)]
     demo: bool,
-    /// A NATS server without a login, for example localhost:4222: the messages of the demo go there too, as `demo.>`.
+    /// Also send demo messages to this NATS server, for example localhost:4222, under `demo.>`. The
+    /// server must not require a login.
     #[arg(long, value_name = "ADDR", value_parser = address, requires = "demo")]
     nats: Option<SocketAddr>,
 }
