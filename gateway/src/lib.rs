@@ -1,33 +1,41 @@
-//! The gateway as a library, so that its tests can start parts of it; the process is the binary `weida-gateway`.
+//! A message gateway that routes between MQTT, AMQP, NATS, ZeroMQ and weida.
 //!
-//! Nothing here is a promise to other crates: the promised surface is the command line, the configuration file, the
-//! admin API and the metrics.
+//! The gateway connects to existing brokers, accepts clients on its own listeners, and moves
+//! messages along the routes in its configuration file. To try it, run
+//! `weida-gateway quickstart --demo`.
 //!
-//! | Question | File |
+//! This library exists for the `weida-gateway` binary and its tests, and its Rust API is not
+//! stable. The stable interfaces are the command line, the configuration file, the admin API and
+//! the metrics.
+//!
+//! # Modules
+//!
+//! | Area | Modules |
 //! | --- | --- |
-//! | Which commands are there? | [`cli`] |
-//! | What may the file say, and what does it mean? | [`config`]: `keys` (every key), `build` (the checks), `valid` (the result) |
-//! | In which order do things start and stop? | [`supervisor`], [`drain`] |
-//! | How does a message get from an adapter to weida and back? | [`fabric`]: `mod` (routes), `outbound` and `deliver` (feet), `pump` and `inbound` (readers), `extension` (header keys) |
-//! | What may delay, refuse, drop or repeat it? | [`policy`] |
-//! | How is one route doing? | [`route`] |
-//! | Who may do what on a weida listener? | [`grants`] |
-//! | Which key are we? | [`identity`] |
-//! | How do MQTT, AMQP, NATS and ZeroMQ get their configuration? | [`mqtt`], [`amqp`], [`nats`], [`zmq`]; who replaces an adapter when a reload changes it: `opened`; what they refuse of it: [`adapters`]; who knows passwords: [`logins`] |
-//! | What outlives the process? | [`store`]; what routes keep there: [`kept`] |
-//! | What do operators see? | [`admin`] (pages), [`metrics`] (series), [`state`] (what both read), [`logging`], [`traces`], [`audit`] |
+//! | Command line | [`cli`] |
+//! | Configuration parsing and validation | [`config`] |
+//! | Startup, reload and shutdown | [`supervisor`], [`drain`] |
+//! | Connecting routes to their sources and destinations | [`fabric`] |
+//! | Buffering, retries, rate limits and dead-lettering | [`policy`] |
+//! | Route state | [`route`] |
+//! | Protocol adapter setup | [`mqtt`], [`amqp`], [`nats`], [`zmq`], [`adapters`] |
+//! | Authentication and access control | [`identity`], [`logins`], [`grants`] |
+//! | Persistence | [`store`], [`kept`] |
+//! | Admin API and dashboard | [`admin`], [`state`] |
+//! | Telemetry | [`metrics`], [`logging`], [`traces`], [`audit`] |
 //!
-//! # Life of a message
+//! # How a message is routed
 //!
-//! An adapter asks [`GatewayFabric`](fabric::GatewayFabric) for the [`RouteService`](weida_bridge::RouteService) of a route
-//! and calls it with an envelope. `Detach::call` begins it there and leaves what waits to the route's `Crew`; `Observe::call`
-//! writes it into the ledger; `Rules::apply` judges loops, size and conditions; deadline, admission, concurrency, retry, gate and
-//! attempt let it through to the foot, for example `PushFoot::push`, which opens a weida transfer. The outcome goes the same way
-//! up, `Observation::end` ends the life in the ledger, and the adapter hears it. From weida, `PullPump::run` reads a transfer,
-//! `inbound::collect` makes it an envelope, the same stack runs, and `DeliverFoot::call` puts it into the queue that the adapter
-//! took with [`Fabric::deliveries`](weida_bridge::Fabric::deliveries). Between two foreign sides the first half is that of the
-//! source's adapter and the second that of the destination's: the stack that the one calls ends in `DeliverFoot`, and the other
-//! takes the message from its queue. No weida transfer is opened.
+//! 1. The source's adapter gets the route's [`RouteService`](weida_bridge::RouteService) from
+//!    [`GatewayFabric`](fabric::GatewayFabric) and calls it with the message. For a weida source,
+//!    [`fabric`] reads the message and makes the call.
+//! 2. The layers in [`policy`] count the message, check it for loops, size and conditions, and
+//!    apply the route's deadline, buffer, concurrency and retry settings.
+//! 3. The last layer sends the message to a weida peer, or queues it for the destination's
+//!    adapter, which reads it from [`Fabric::deliveries`](weida_bridge::Fabric::deliveries). A
+//!    route between two other protocols does not pass through weida.
+//! 4. The outcome returns through the same layers to the source, which acknowledges or rejects the
+//!    message in its own protocol.
 
 pub mod adapters;
 pub mod admin;
