@@ -78,7 +78,7 @@ pub(crate) fn plans(
             bind: Bind::Ip(bind),
             open: Box::new(move || match TcpListener::bind(bind) {
                 Ok(socket) => Ok(Some(socket)),
-                Err(error) => Err(format!("cannot listen at {bind}: {error}")),
+                Err(error) => Err(format!("cannot listen on {bind}: {error}")),
             }),
         };
         Plan {
@@ -123,13 +123,13 @@ fn session(link: KeptLink) -> SessionInfo {
 fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String> {
     let connector = Connector::new(config, seam).map_err(|refused| line(&refused))?;
     let Some((name, metrics)) = connector.metrics().pop() else {
-        return Err("the broker is not in its own configuration".to_owned());
+        return Err("internal error: broker missing from the adapter configuration".to_owned());
     };
     let (counted, of) = (Arc::clone(&metrics), Arc::clone(&name));
     let run: Run = Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = connector.run(stop).await {
-                error!(code = "AMQ001", err = %line(&error), "the connections to an AMQP broker ended");
+                error!(code = "AMQ001", err = %line(&error), "AMQP 0-9-1 connector stopped unexpectedly");
             }
         })
     });
@@ -172,7 +172,7 @@ async fn listen(listeners: Listeners, mut doors: Doors) -> Result<Run, String> {
     Ok(Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = bound.run(stop).await {
-                error!(code = "AMQ002", err = %line(&error), "an AMQP listener ended");
+                error!(code = "AMQ002", err = %line(&error), "AMQP listener stopped unexpectedly");
             }
         })
     }))

@@ -86,7 +86,7 @@ impl Audit {
                     }
                     if let Err(error) = book.write(line) {
                         missing.fetch_add(1, Ordering::Relaxed);
-                        warn!(code = "AUD002", err = %error, "an audit line is lost");
+                        warn!(code = "AUD002", err = %error, "failed to write audit log entry");
                         continue;
                     }
                     told = now;
@@ -303,7 +303,7 @@ impl Files {
             && let Err(error) = self.rotate()
         {
             // Better a long file than none.
-            warn!(code = "AUD002", err = %error, "the audit log is not rotated; it goes on in the same file");
+            warn!(code = "AUD002", err = %error, "failed to rotate the audit log, continuing in the same file");
             self.rotate_at = self.bytes.saturating_add(self.rotate_bytes);
         }
         if let Err(error) = self.file.write_all(line) {

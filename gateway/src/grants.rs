@@ -144,7 +144,7 @@ impl WeidaGrants {
                 path = request.path,
                 filter = ?Claim(request.filter),
                 peer = %proved,
-                "no grant allows this"
+                "access denied: no matching grant"
             );
         }
         allowed
@@ -173,7 +173,7 @@ impl WeidaGrants {
                 topic = meta.topic.as_deref().map(Claim).map(tracing::field::debug),
                 peer = %proved,
                 addr = transfer.remote_address().map(tracing::field::display),
-                "no grant allows this"
+                "access denied: no matching grant"
             );
         }
         allowed

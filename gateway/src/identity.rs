@@ -14,19 +14,19 @@ use crate::config::valid;
 #[non_exhaustive]
 pub enum IdentityError {
     /// A file stands there already; it is never overwritten.
-    #[error("{} exists and is never overwritten", path.display())]
+    #[error("{} already exists and will not be overwritten", path.display())]
     Exists {
         /// The file.
         path: PathBuf,
     },
     /// Nothing stands there yet.
-    #[error("{} is not there yet; `identity init` or the first `run` makes it", path.display())]
+    #[error("{} does not exist; create it with `identity init`, or start the gateway once", path.display())]
     Missing {
         /// The file.
         path: PathBuf,
     },
     /// The user who runs this may not read it.
-    #[error("can't read {}; its owner can, and the user who runs the gateway must be able to", path.display())]
+    #[error("cannot read {}; it must be readable by the user that runs the gateway", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -34,7 +34,7 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// A key that everybody can read is nobody's.
-    #[error("everybody on this machine can read {}: chmod o-rwx it, or make a new key if somebody may have", path.display())]
+    #[error("key file {} is world-readable: run `chmod o-rwx` on it, or generate a new key if it may have leaked", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -48,7 +48,7 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// The file holds no usable key and certificate, or none can be made.
-    #[error("{} is no identity", path.display())]
+    #[error("{} does not contain a valid key and certificate", path.display())]
     Key {
         /// The file.
         path: PathBuf,
@@ -118,7 +118,7 @@ fn take_over(path: &Path) -> Result<(), IdentityError> {
     std::fs::hard_link(path, &old).map_err(io)?;
     std::fs::rename(beside(path, "next"), path).map_err(io)?;
     let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
-    info!(code = "LIF032", key = ?fingerprint.ok(), "the next key is in force");
+    info!(code = "LIF032", key = ?fingerprint.ok(), "switched to the rotated key");
     Ok(())
 }
 

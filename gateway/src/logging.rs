@@ -45,7 +45,7 @@ pub enum LogFormat {
 #[non_exhaustive]
 pub enum FilterError {
     /// A word alone that is no level.
-    #[error("{0:?} is none of error, warn, info, debug, trace, off")]
+    #[error("{0:?} is not one of error, warn, info, debug, trace, off")]
     Level(String),
     /// Not of the form `target=level`.
     #[error(transparent)]

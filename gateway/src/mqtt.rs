@@ -95,7 +95,7 @@ pub(crate) async fn serve(
     adapters.spawn(async move {
         let ended = adapter.run(stop.clone()).await;
         if let Err(error) = &ended {
-            error!(code = "MQT001", err = %line(error), "mqtt ended");
+            error!(code = "MQT001", err = %line(error), "MQTT listeners stopped unexpectedly");
         }
         if !stop.is_cancelled() {
             failed.cancel();

@@ -43,7 +43,7 @@ fn make(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String> 
     let connector = NatsConnector::new(config, seam).map_err(|error| line(&error))?;
     let counters = connector.metrics();
     let Some((name, metrics)) = connector.metrics().pop() else {
-        return Err("the server is not in its own configuration".to_owned());
+        return Err("internal error: server missing from the adapter configuration".to_owned());
     };
     let reached = Arc::clone(&metrics);
     Ok(Made {
@@ -59,7 +59,7 @@ fn run(connector: NatsConnector) -> Run {
     Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = connector.run(stop).await {
-                error!(code = "NAT001", err = %line(&error), "the connections to a NATS server ended");
+                error!(code = "NAT001", err = %line(&error), "NATS connector stopped unexpectedly");
             }
         })
     })

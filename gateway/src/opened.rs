@@ -430,7 +430,7 @@ fn not_opened(name: &str, refused: &str) {
         code = "LIF012",
         name,
         err = refused,
-        "what a reload changed cannot be opened, and is not served; it is tried again every minute"
+        "failed to start a component after reload, retrying every minute"
     );
 }
 

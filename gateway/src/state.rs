@@ -522,13 +522,13 @@ impl State {
             (
                 "store",
                 (!self.keeps_sessions())
-                    .then_some("the store does not write: sessions are not kept"),
+                    .then_some("the store cannot write; sessions are not being persisted"),
             ),
             (
                 "memory",
                 (self.pressure() == Level::Full).then_some("memory is above `memory_max`"),
             ),
-            ("started", (!started).then_some("the start is not finished")),
+            ("started", (!started).then_some("startup is not complete")),
             (
                 "draining",
                 self.is_draining().then_some("the process is draining"),

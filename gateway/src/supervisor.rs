@@ -162,7 +162,7 @@ pub async fn start_given(
             }
         }
         Err(failure) => {
-            error!(code = "LIF005", err = %failure.reason, "not started");
+            error!(code = "LIF005", err = %failure.reason, "failed to start");
             ExitReport {
                 exit: failure.exit,
                 reason: Some(failure.reason),
@@ -198,7 +198,7 @@ impl Failure {
         }
         if is_taken {
             reason.push_str(
-                "; another program has this address, perhaps a weida-gateway that still runs: end it, or change `bind`",
+                "; stop the process that uses this address (possibly another weida-gateway) or change `bind`",
             );
         }
         Self { exit, reason }
@@ -252,7 +252,7 @@ async fn run(
     .map_err(|error| Failure::new(Exit::Invalid, &error))?;
     left.routes.tell_orphans();
     if let Err(error) = left.routes.forget_histories().await {
-        warn!(code = "RTE013", err = %error, "what removed routes delivered stays in the store");
+        warn!(code = "RTE013", err = %error, "failed to delete the replay history of removed routes");
     }
     let state = State::new(
         Arc::clone(&config.gateway.name),
@@ -364,7 +364,7 @@ async fn run(
     for name in sockets.left() {
         warn!(
             code = "LIF031",
-            name, "an inherited socket has the name of no listener that could use it"
+            name, "inherited socket does not match any listener"
         );
     }
     state.set_bound(bound.clone());
@@ -455,7 +455,7 @@ async fn run(
                     Asked::Quit => dump(&shown),
                     Asked::End(_) => {}
                 }
-                warn!(code = "LIF003", ?asked, "second signal, cutting what is left");
+                warn!(code = "LIF003", ?asked, "second signal received, aborting drain");
                 abort.cancel();
             }
         }
@@ -468,7 +468,7 @@ async fn run(
         return Err(Failure {
             exit: Exit::Fatal,
             reason:
-                "a listener ended, a task panicked or a broker was not reached: the log says which"
+                "a listener stopped, a task panicked or a broker was unreachable; see the log for details"
                     .into(),
         });
     }

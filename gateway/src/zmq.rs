@@ -108,7 +108,7 @@ fn proof(security: &Security) -> String {
 fn make(config: Adapter, seam: Arc<dyn Fabric>) -> Result<Made, String> {
     let adapter = ZmqAdapter::new(config, seam).map_err(|refused| line(&refused))?;
     let Some((name, metrics)) = adapter.metrics().pop() else {
-        return Err("the socket is not in its own configuration".to_owned());
+        return Err("internal error: socket missing from the adapter configuration".to_owned());
     };
     let (shown, counted) = ((Arc::clone(&name), Arc::clone(&metrics)), (name, metrics));
     Ok(Made {
@@ -129,7 +129,7 @@ async fn open(adapter: ZmqAdapter, mut doors: Doors) -> Result<Run, String> {
     Ok(Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = bound.run(stop).await {
-                error!(code = "ZMQ001", err = %line(&error), "a ZeroMQ socket ended");
+                error!(code = "ZMQ001", err = %line(&error), "ZeroMQ socket stopped unexpectedly");
             }
         })
     }))

@@ -130,7 +130,7 @@ fn every_good_file_is_good_and_silent() {
             "{name}"
         );
         assert!(
-            stdout(&output).contains(": good; "),
+            stdout(&output).contains(": valid; "),
             "{name}: {}",
             stdout(&output)
         );

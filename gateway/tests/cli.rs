@@ -54,7 +54,7 @@ fn identity_init_writes_once_for_the_owner_only() {
 
     let again = gateway(folder.path(), &arguments, "");
     assert_eq!(again.status.code(), Some(1));
-    assert!(text(&again.stderr).contains("exists and is never overwritten"));
+    assert!(text(&again.stderr).contains("will not be overwritten"));
     assert_eq!(std::fs::read(&file).unwrap(), before);
 
     let show = gateway(
@@ -107,7 +107,7 @@ fn identity_show_of_nothing_fails() {
     );
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        text(&output.stderr).contains("no.key is not there yet; `identity init`"),
+        text(&output.stderr).contains("no.key does not exist; create it with `identity init`"),
         "{}",
         text(&output.stderr)
     );
@@ -269,7 +269,10 @@ fn status_says_when_nobody_answers() {
         let output = gateway(folder.path(), &all, "");
         assert_eq!(output.status.code(), Some(7), "{flags:?}");
         let said = text(&output.stderr);
-        assert!(said.contains("nothing runs at http://127.0.0.1:"), "{said}");
+        assert!(
+            said.contains("no gateway is reachable at http://127.0.0.1:"),
+            "{said}"
+        );
     }
 }
 
@@ -354,7 +357,7 @@ fn status_asks_only_where_it_was_told_to() {
     std::fs::write(folder.path().join("any.toml"), any).unwrap();
     let (code, said) = status(&["-c", "any.toml", "status"]);
     assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("give --url"), "{said}");
+    assert!(said.contains("pass --url"), "{said}");
     for url in [
         "127.0.0.1:7480",
         "http://127.0.0.1",
@@ -516,10 +519,7 @@ fn identity_show_refuses_a_key_that_everybody_can_read() {
     );
     assert_eq!(output.status.code(), Some(1));
     let said = text(&output.stderr);
-    assert!(
-        said.contains("everybody on this machine can read identity.key"),
-        "{said}"
-    );
+    assert!(said.contains("identity.key is world-readable"), "{said}");
     assert!(said.contains("chmod o-rwx"), "{said}");
     assert!(output.stdout.is_empty());
     let output = gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
@@ -582,7 +582,7 @@ fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
     let output = ask(&url, &["--token-file", "token"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        text(&output.stderr).contains("does not take this token"),
+        text(&output.stderr).contains("rejected the token"),
         "{}",
         text(&output.stderr)
     );
@@ -592,7 +592,7 @@ fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
     let output = ask(&url, &["--token-file", "token"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        text(&output.stderr).contains("for a minute"),
+        text(&output.stderr).contains("try again in a minute"),
         "{}",
         text(&output.stderr)
     );
@@ -626,8 +626,8 @@ fn status_names_a_token_file_that_is_none() {
     std::fs::write(folder.path().join("empty"), "\n").unwrap();
     for (file, why) in [
         ("none", "No such file"),
-        ("two-lines", "visible ASCII"),
-        ("empty", "visible ASCII"),
+        ("two-lines", "printable ASCII"),
+        ("empty", "printable ASCII"),
     ] {
         let arguments = [
             "status",
@@ -696,7 +696,7 @@ fn check_prints_a_schema_of_the_file() {
     assert_eq!(schema["properties"]["route"]["type"], "array");
 }
 
-/// The file is good as it stands, whatever it joins, and an address where nobody answers yet is no reason to write none.
+/// The file is good as it stands, whatever it joins, and an address where not reachable ( is no reason to write none.
 #[test]
 fn init_writes_a_configuration_that_check_takes() {
     let folder = tempfile::tempdir().unwrap();
@@ -751,7 +751,10 @@ fn init_writes_a_configuration_that_check_takes() {
         let written = gateway(folder.path(), &arguments, "");
         let said = text(&written.stderr);
         assert_eq!(written.status.code(), Some(0), "{row:?}: {said}");
-        assert!(text(&written.stdout).contains("good"), "{row:?}: {said}");
+        assert!(
+            text(&written.stdout).contains(": valid; "),
+            "{row:?}: {said}"
+        );
         let subscribe = "weida sub --identity me.pem 'weida://sha256:";
         assert!(said.contains(subscribe), "{row:?}: {said}");
         let strict = ["--config", &file, "check", "--strict"];
@@ -771,7 +774,7 @@ fn init_writes_a_configuration_that_check_takes() {
         "",
     );
     assert_eq!(again.status.code(), Some(1));
-    assert!(text(&again.stderr).contains("not overwritten"));
+    assert!(text(&again.stderr).contains("already exists"));
 }
 
 /// What `init --offline` writes with these arguments and answers, if `check --strict` finds nothing in it.
@@ -846,12 +849,16 @@ fn init_opens_no_more_than_the_network_of_a_container_needs() {
 
 #[test]
 fn init_says_who_reaches_the_brokers_without_a_login() {
-    const REACH: &str = "can read and publish at your brokers";
+    const REACH: &str = "can subscribe and publish on your brokers";
     for (more, listeners, who) in [
-        ("", 1, "any key): everybody on this machine"),
-        ("--image i", 2, "(MQTT): everybody on this machine"),
-        ("--image i --network plant", 2, "every container in plant"),
-        ("--serve-mqtt 0.0.0.0:1", 2, "over the network"),
+        ("", 1, "any key): anyone on this machine"),
+        ("--image i", 2, "(MQTT): anyone on this machine"),
+        (
+            "--image i --network plant",
+            2,
+            "any container on network plant",
+        ),
+        ("--serve-mqtt 0.0.0.0:1", 2, "who can reach this machine"),
         ("--serve-mqtt [::1]:1 --weida-only", 1, "on this machine"),
     ] {
         let folder = tempfile::tempdir().unwrap();
@@ -880,7 +887,7 @@ fn init_names_a_next_step_that_can_be_copied() {
         assert!(wanted.iter().all(|it| said.contains(it)), "{said}");
     };
     says("early.toml", &["E013", "--config early.toml run"]);
-    says("early.toml/below", &["a folder that you may write"]);
+    says("early.toml/below", &["a writable directory"]);
     let secret = folder.path().join("secret");
     std::fs::write(&secret, "s3cret").unwrap();
     std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -900,14 +907,14 @@ fn init_names_a_next_step_that_can_be_copied() {
 fn init_says_what_it_has_to_know() {
     let folder = tempfile::tempdir().unwrap();
     let rows: [(&[&str], &str); 8] = [
-        (&["init"], "say what to join"),
+        (&["init"], "no input"),
         (
             &["init", "--broker=amqp://gw:secret#1@x"],
-            "does not belong",
+            "do not put a password",
         ),
         (
             &["init", "--broker=mqtt://x", "--password-file=f"],
-            "name the user",
+            "requires a user",
         ),
         (
             &[
@@ -915,17 +922,17 @@ fn init_says_what_it_has_to_know() {
                 "--broker=mqtt://localhost",
                 "--broker=mqtt://127.0.0.1#a",
             ],
-            "named twice",
+            "listed twice",
         ),
         (
             &["init", "--image=i", "--network=n", "--broker=mqtt://[::1]"],
             "own container",
         ),
-        (&["init", "--broker", "http://x"], "an address is"),
+        (&["init", "--broker", "http://x"], "invalid broker URL"),
         (&["init", "--broker", "mqtt://gw@x"], "--password-file"),
         (
             &["init", "--broker", "mqtt://gw:secret@x"],
-            "does not belong",
+            "do not put a password",
         ),
     ];
     for (arguments, wanted) in rows {
@@ -946,7 +953,7 @@ fn init_says_what_it_has_to_know() {
     let written = gateway(folder.path(), &[&["init"][..], &alone[..]].concat(), "");
     let said = text(&written.stderr);
     assert_eq!(written.status.code(), Some(6), "{said}");
-    assert_eq!(said.matches("nobody answers yet").count(), 3, "{said}");
+    assert_eq!(said.matches("not reachable (").count(), 3, "{said}");
     assert!(folder.path().join("gateway.toml").exists());
 }
 
@@ -985,7 +992,7 @@ fn the_page_of_commands_is_up_to_date() {
     };
     let whole = help(&[]);
     let mut page = format!(
-        "# Commands\n\nWhat `--help` says. [Operating](operating.md) says when to use which.\n\n```text\n{whole}\n```\n"
+        "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n[Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
     );
     for command in commands(&whole) {
         let said = help(&[&command]);
@@ -1001,8 +1008,10 @@ fn the_page_of_commands_is_up_to_date() {
 #[test]
 fn the_page_of_the_api_is_up_to_date() {
     let description = serde_json::to_value(weida_gateway::admin::description()).unwrap();
-    let mut page = "# API\n\nMade of the description that a gateway serves at `/api/v1/openapi.json`, which has every field. [Operating](operating.md#the-admin-pages) says who may ask \
-                    for what.\n\n| Request | Does |\n| --- | --- |\n"
+    let mut page = "# Admin API\n\n\
+        A running gateway serves the full OpenAPI description, with every field, at\n\
+        `/api/v1/openapi.json`. See [Operating the gateway](operating.md) for tokens and roles.\n\n\
+        | Request | Description |\n| --- | --- |\n"
         .to_owned();
     for (path, methods) in description["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {

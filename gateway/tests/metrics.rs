@@ -329,7 +329,7 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
 fn the_metrics_page_is_up_to_date() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
     let text = std::fs::read_to_string(&page).unwrap();
-    let marker = "<!-- generated from the list of names; BLESS=1 writes it anew -->\n";
+    let marker = "<!-- generated from the list of metrics; regenerate with BLESS=1 -->\n";
     let (head, old) = text.split_once(marker).expect("the page has the marker");
     let wanted = reference();
     if std::env::var_os("BLESS").is_some() {

@@ -212,7 +212,7 @@ async fn a_port_that_was_taken_meanwhile_is_named() {
     let (data, file) = (folder.path().to_str().unwrap(), file.to_str().unwrap());
     for (arguments, advice) in [
         (["quickstart", "--data-dir", data], "delete the folder"),
-        (["run", "--config", file], "a weida-gateway that still runs"),
+        (["run", "--config", file], "another weida-gateway"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
             .args(arguments)

@@ -40,5 +40,5 @@ fn the_debian_package_installs_in_a_container() {
             SCRIPT,
         ],
     );
-    assert!(said.contains("/tmp/gateway.toml: good"), "{said}");
+    assert!(said.contains("/tmp/gateway.toml: valid"), "{said}");
 }

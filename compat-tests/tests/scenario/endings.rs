@@ -59,7 +59,7 @@ async fn gateway_7_4_sighup_is_answered_and_ends_nothing() {
     gateway.process.signal(Signal::Hup).unwrap();
     let answered = gateway
         .process
-        .line("the configuration says nothing new", PATIENCE)
+        .line("configuration unchanged", PATIENCE)
         .await;
     assert!(answered.is_some(), "{:?}", gateway.process.stderr());
     let port = gateway.mqtt_port.to_string();

@@ -153,7 +153,7 @@ bind = "127.0.0.1:{admin}"
     let url = format!("http://127.0.0.1:{admin}");
     let (code, out, said) = check(&configuration(100, "one"), &["--diff", &url]).await;
     assert!(
-        code == Some(0) && out.contains("change nothing"),
+        code == Some(0) && out.contains("no changes"),
         "{out} {said}"
     );
     let (code, out, said) = check(&configuration(200, "two"), &["--diff", &url]).await;

@@ -84,7 +84,7 @@ async fn done_when_2_a_message_crosses_from_weida_to_mqtt() {
     assert!(
         gateway
             .process
-            .line("names no topic", PATIENCE)
+            .line("has no topic", PATIENCE)
             .await
             .is_some(),
         "the reason is logged"

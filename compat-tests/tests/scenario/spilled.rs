@@ -161,7 +161,7 @@ async fn scenario_24_a_poison_message_stops_nobody_and_is_replayed() {
     let (code, told, said) = routes(&["replay", "readings"]).await;
     assert_eq!(
         (code, &*told),
-        (Some(0), "1 message on the way again"),
+        (Some(0), "1 message queued for replay"),
         "{said}"
     );
     assert!(eventually(|| peer.taken().len() == 2, PATIENCE).await);

@@ -102,7 +102,7 @@ async fn gateway_6_1_a_refusal_names_who_and_what() {
         .unwrap();
     let meta = weida::TransferMeta::default().with_topic("plant.7\n");
     pusher.send_with(meta, b"x").await.unwrap();
-    let refused = line(&gateway, &["no grant allows this", "publish"]).await;
+    let refused = line(&gateway, &["no matching grant", "publish"]).await;
     for part in ["\"listener\":\"weida\"", "127.0.0.1:", "/in", &key] {
         assert!(refused.contains(part), "{part} is not in {refused}");
     }
@@ -116,7 +116,7 @@ async fn gateway_6_1_a_refusal_names_who_and_what() {
         .connect(&format!("{}/up", gateway.weida))
         .await
         .unwrap();
-    let refused = line(&gateway, &["no grant allows this", "subscribe"]).await;
+    let refused = line(&gateway, &["no matching grant", "subscribe"]).await;
     for part in ["\"listener\":\"weida\"", "/up", "a.#", &key] {
         assert!(refused.contains(part), "{part} is not in {refused}");
     }
@@ -142,10 +142,7 @@ async fn gateway_rule_2_what_nobody_takes_is_told() {
         gateway.metric_reaches(&series, count).await;
     }
     let told = line(&gateway, &["MQT002", "plain"]).await;
-    assert!(
-        told.contains("no route and no client wants these topics"),
-        "{told}"
-    );
+    assert!(told.contains("matched no route or subscriber"), "{told}");
     let lines = gateway.process.stderr();
     let lines = lines.iter().filter(|line| line.contains("MQT002")).count();
     assert_eq!(lines, 1, "not one for each message");

@@ -344,23 +344,23 @@ impl Refusal {
                 "unauthorized",
                 "token required",
             ),
-            Self::NoToken => Problem::new(StatusCode::FORBIDDEN, "forbidden", "not allowed").with(
-                "no token is configured, so this is only done for whoever asks at the Unix socket as the user who runs the gateway",
+            Self::NoToken => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+                "no admin token is configured, so this action is only allowed over the Unix socket, for the user that runs the gateway",
             ),
-            Self::Named => Problem::new(StatusCode::FORBIDDEN, "forbidden", "not allowed").with(
-                "no token is configured, so this is only shown at an address or `localhost`, not at a name that a web page could have",
+            Self::Named => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+                "no admin token is configured, so the Host header must be an IP address or `localhost`",
             ),
-            Self::Foreign => Problem::new(StatusCode::FORBIDDEN, "forbidden", "not allowed").with(
-                "a page of another site asks for this, and the certificate is not its own",
+            Self::Foreign => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(
+                "cross-site requests cannot authenticate with a client certificate",
             ),
             Self::TooManyGuesses => Problem::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "rate_limited",
-                "too many wrong tokens",
+                "too many invalid tokens",
             ),
             Self::Role { has, wanted } => {
-                Problem::new(StatusCode::FORBIDDEN, "forbidden", "not allowed").with(format!(
-                    "this wants the role `{}`, and yours is `{}`",
+                Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with(format!(
+                    "this request requires the role `{}`, but your role is `{}`",
                     wanted.as_str(),
                     has.as_str()
                 ))
@@ -373,7 +373,7 @@ impl Refusal {
         let what = match self {
             Self::TokenRequired | Self::NoToken | Self::Named => return,
             Self::WrongToken => "wrong token",
-            Self::Foreign => "page of another site",
+            Self::Foreign => "cross-site request",
             Self::TooManyGuesses => "too many wrong tokens",
             Self::Role { .. } => "role",
         };

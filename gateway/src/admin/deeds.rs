@@ -49,14 +49,18 @@ impl Deeds {
         has_asked: impl FnOnce(),
     ) -> Response {
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "not now")
-                .with("too much is being done already")
-                .into_response();
+            return Problem::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "busy",
+                "temporarily unavailable",
+            )
+            .with("too many actions are in progress; try again later")
+            .into_response();
         };
         let (parts, body) = request.into_parts();
         let Ok(body) = to_bytes(body, MAX_BODY).await else {
             let (status, code) = (StatusCode::PAYLOAD_TOO_LARGE, "too_large");
-            return Problem::new(status, code, "a request has 1 MiB at most").into_response();
+            return Problem::new(status, code, "request body exceeds 1 MiB").into_response();
         };
         has_asked();
         let request = Request::from_parts(parts, Body::from(body));
@@ -66,7 +70,7 @@ impl Deeds {
         });
         done.await.unwrap_or_else(|panicked| {
             let (status, code) = (StatusCode::INTERNAL_SERVER_ERROR, "internal");
-            Problem::new(status, code, "a fault of ours")
+            Problem::new(status, code, "internal error")
                 .with(panicked.to_string())
                 .into_response()
         })

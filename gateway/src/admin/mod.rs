@@ -83,7 +83,7 @@ pub struct Admin {
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// The TCP address.
-    #[error("admin cannot listen on {address}")]
+    #[error("admin API cannot listen on {address}")]
     Address {
         /// Where it should have listened.
         address: SocketAddr,
@@ -91,7 +91,7 @@ pub enum AdminError {
         source: std::io::Error,
     },
     /// The Unix socket.
-    #[error("admin cannot listen on {}", path.display())]
+    #[error("admin API cannot listen on {}", path.display())]
     Socket {
         /// Where it should have been.
         path: PathBuf,
@@ -99,7 +99,7 @@ pub enum AdminError {
         source: std::io::Error,
     },
     /// The certificates that it shows.
-    #[error("admin cannot serve TLS")]
+    #[error("invalid TLS configuration for the admin API")]
     Tls(#[from] weida_amqp::TlsError),
 }
 
@@ -131,7 +131,7 @@ impl Admin {
                 });
             }
             (Err(error), _) => {
-                warn!(code = "ADM004", err = %error, "no admin socket: `routes` and other commands need a token");
+                warn!(code = "ADM004", err = %error, "failed to create the admin socket; `routes` and other commands will need a token");
                 None
             }
         };
@@ -236,12 +236,10 @@ fn router(access: &Arc<Access>, state: Arc<State>, dashboard: bool) -> Router {
         .merge(access.guard(&state, Role::View, view))
         .merge(access.guard(&state, Role::Operate, operate))
         .merge(access.guard(&state, Role::Admin, admin))
-        .fallback(async || {
-            Problem::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
-        })
+        .fallback(async || Problem::new(StatusCode::NOT_FOUND, "not_found", "no such endpoint"))
         .method_not_allowed_fallback(async || {
             let (status, code) = (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed");
-            Problem::new(status, code, "this page is asked another way")
+            Problem::new(status, code, "method not allowed")
         })
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .layer(from_fn_with_state(Arc::clone(&state), requests::counted))
@@ -267,7 +265,7 @@ async fn serve(
         let socket = match socket {
             Ok(socket) => socket,
             Err(error) => {
-                warn!(code = "ADM001", err = %error, "the admin address is not served");
+                warn!(code = "ADM001", err = %error, "admin API server failed");
                 continue;
             }
         };

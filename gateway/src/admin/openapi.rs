@@ -13,7 +13,7 @@ use super::pages::{
 #[openapi(
     info(
         title = "weida-gateway",
-        description = "What operators see of a gateway, and what they tell it. Roles: `view` reads, `operate` pauses, tests and disconnects, `admin` reloads, drains and reads the audit log."
+        description = "Admin API for monitoring and controlling a gateway. Roles: `view` can read; `operate` can also pause, test and disconnect; `admin` can also reload, drain and read the audit log."
     ),
     paths(
         probes::livez,
@@ -58,10 +58,10 @@ struct Description;
 
 /// What each page of the API may answer, whatever it is about.
 const ALWAYS: [(&str, &str); 4] = [
-    ("400", "the request is not understood"),
-    ("401", "a token is wanted, or this is none"),
-    ("403", "the role does not reach so far"),
-    ("429", "too many wrong tokens came from this address"),
+    ("400", "invalid request"),
+    ("401", "missing or invalid token"),
+    ("403", "the caller's role does not allow this request"),
+    ("429", "too many invalid tokens from this address"),
 ];
 
 /// The description as it is served.

@@ -13,22 +13,22 @@ const MAX: usize = 1000;
 /// Entries of a page whose asker names no number.
 const USUAL: usize = 100;
 
-/// Which part of a list.
+/// Pagination parameters.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Paging {
-    /// Entries of the page: 1 to 1000, 100 when it is left out.
+    /// Maximum number of items to return, from 1 to 1000. Default: 100.
     limit: Option<usize>,
-    /// What the page before gave.
+    /// The `cursor` of the previous page.
     cursor: Option<String>,
 }
 
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct Page<T> {
-    /// The entries.
+    /// Items on this page.
     pub(crate) items: Vec<T>,
-    /// Where the next page begins; there is none when it is absent.
+    /// Cursor for the next page. Absent on the last page.
     pub(crate) cursor: Option<String>,
 }
 

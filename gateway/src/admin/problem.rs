@@ -7,19 +7,19 @@ use utoipa::ToSchema;
 
 use crate::config::Finding;
 
-/// Why a request was not done.
+/// An error response (`application/problem+json`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct Problem {
-    /// The same for every problem of this code.
+    /// Short summary of the error.
     title: String,
-    /// The HTTP status again.
+    /// HTTP status code.
     status: u16,
-    /// What programs look at.
+    /// Machine-readable error code.
     code: String,
-    /// What is special about this one.
+    /// Details of this occurrence.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
-    /// What is wrong with a configuration.
+    /// Configuration errors, if a configuration was rejected.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<Finding>,
 }
@@ -47,13 +47,13 @@ impl Problem {
 
     /// There is nothing of that name.
     pub(crate) fn unknown(what: &str, name: &str) -> Self {
-        Self::new(StatusCode::NOT_FOUND, "not_found", "there is no such thing")
-            .with(format!("no {what} is called {name:?}"))
+        Self::new(StatusCode::NOT_FOUND, "not_found", "not found")
+            .with(format!("unknown {what} {name:?}"))
     }
 
     /// The request says something that it may not.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "malformed", "not understood").with(detail)
+        Self::new(StatusCode::BAD_REQUEST, "malformed", "invalid request").with(detail)
     }
 }
 

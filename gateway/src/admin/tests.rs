@@ -153,10 +153,7 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     let keeping = Arc::clone(&keeps);
     state.set_keeping(move || keeping.load(std::sync::atomic::Ordering::Relaxed));
     let (code, body) = ready("/readyz");
-    assert_eq!(
-        (code, body.contains("the store does not write")),
-        (503, true)
-    );
+    assert_eq!((code, body.contains("the store cannot write")), (503, true));
     keeps.store(true, std::sync::atomic::Ordering::Relaxed);
     assert_eq!(ready("/readyz").0, 200);
     let pressure = weida_bridge::Pressure::default();

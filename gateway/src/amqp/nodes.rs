@@ -38,14 +38,14 @@ pub(super) fn plans(config: &Config) -> impl Iterator<Item = Plan> {
 fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String> {
     let connector = Connector::new(config, seam).map_err(|refused| line(&refused))?;
     let Some((name, metrics)) = connector.metrics().pop() else {
-        return Err("the broker is not in its own configuration".to_owned());
+        return Err("internal error: broker missing from the adapter configuration".to_owned());
     };
     let (counted, of) = (Arc::clone(&metrics), Arc::clone(&name));
     let reconnect = Arc::new(connector.reconnect());
     let run: Run = Box::new(move |stop: CancellationToken| {
         Box::pin(async move {
             if let Err(error) = connector.run(stop).await {
-                error!(code = "AMQ003", err = %line(&error), "the connections to an AMQP 1.0 broker ended");
+                error!(code = "AMQ003", err = %line(&error), "AMQP 1.0 connector stopped unexpectedly");
             }
         })
     });

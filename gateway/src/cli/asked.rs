@@ -17,10 +17,11 @@ use crate::config::{Input, admin_place};
 
 #[derive(Debug, Args)]
 pub(super) struct At {
-    /// Admin address, as http://HOST:PORT or https://HOST:PORT; default: the socket or the address of the configuration.
+    /// Admin API URL: http://HOST:PORT or https://HOST:PORT. Default: the admin socket or address
+    /// in the configuration.
     #[arg(long, value_name = "URL")]
     url: Option<String>,
-    /// File with the admin token; default: the one of the configuration.
+    /// File that contains the admin token. Default: the token in the configuration.
     #[arg(long, value_name = "FILE", env = "WEIDA_GATEWAY_TOKEN_FILE")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -91,18 +92,18 @@ impl Asked {
         let place = &self.place;
         match (answer.status, &self.token) {
             (401, None) => format!(
-                "{place} wants the admin token for this: give its file with --token-file, or in WEIDA_GATEWAY_TOKEN_FILE"
+                "{place} requires an admin token: pass its file with --token-file or WEIDA_GATEWAY_TOKEN_FILE"
             ),
             (401, Some(_)) => {
                 format!(
-                    "{place} does not take this token: it is not the `admin.token` it runs with"
+                    "{place} rejected the token: it does not match the running gateway's `admin.token`"
                 )
             }
             (429, _) => format!(
-                "{place} takes no token from this address for a minute: ten wrong ones came from it"
+                "{place} blocked this address after 10 invalid tokens: try again in a minute"
             ),
             (status, _) => format!(
-                "{place} answered {status}: it is no admin address of a weida-gateway, or one of another version"
+                "{place} returned HTTP {status}: check that it is the admin address of a weida-gateway of this version"
             ),
         }
     }
@@ -114,7 +115,7 @@ impl Asked {
     pub(super) fn unreachable(&self, error: &HttpError) -> u8 {
         terminal::fail(error);
         terminal::note(format!(
-            "nothing runs at {}, or it does not listen there: `admin.bind` says where, and the gateway's log at its start",
+            "no gateway is reachable at {}: check that it is running, and compare the address with `admin.bind` and its startup log",
             self.place
         ));
         UNREACHABLE
@@ -157,7 +158,7 @@ fn token_in(file: &Path) -> Result<Zeroizing<String>, u8> {
         Ok(token)
     } else {
         Err(fail(
-            &"one line of visible ASCII characters is a token, this is none",
+            &"the token must be one line of printable ASCII characters without spaces",
         ))
     }
 }
@@ -181,12 +182,14 @@ fn configured(common: &Common, proofs: &Proofs) -> Result<(Place, Option<Zeroizi
     }
     let mut bind = place.bind.map_err(|report| {
         terminal::report(&report);
-        terminal::note("`--url http://HOST:PORT` asks without a configuration");
+        terminal::note(
+            "use `--url http://HOST:PORT` to reach a gateway without a configuration file",
+        );
         INVALID
     })?;
     if bind.port() == 0 {
         terminal::fail_with(
-            "`admin.bind` leaves the port to the system, and only the process knows it: give --url with what its log says at the start",
+            "`admin.bind` has port 0, so the port is unknown: pass --url with the address from the gateway's startup log",
         );
         return Err(USAGE);
     }

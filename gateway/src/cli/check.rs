@@ -11,28 +11,29 @@ use crate::config::{Input, default_file, json_schema, judge_series, load_for, su
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Shape of the findings.
+    /// Output format for errors and warnings.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     format: Format,
     /// Treat warnings as errors.
     #[arg(long)]
     strict: bool,
-    /// Accept bounds that exceed the memory of this machine.
+    /// Accept limits that add up to more memory than is available.
     #[arg(long)]
     allow_overcommit: bool,
-    /// Also connect to every MQTT or AMQP broker and NATS server, log in and leave again.
+    /// Also test the connection and login to each MQTT, AMQP and NATS broker.
     #[arg(long, conflicts_with = "schema")]
     connect: bool,
-    /// Also say what a reload of the gateway at this admin address would change, and what only a restart would.
+    /// Also compare with the running gateway at this admin URL: list the changes, and which of them
+    /// need a restart.
     #[arg(long, value_name = "URL", conflicts_with = "schema")]
     diff: Option<String>,
-    /// File with the admin token for `--diff`.
+    /// File that contains the admin token for `--diff`.
     #[arg(long, value_name = "FILE", env = "WEIDA_GATEWAY_TOKEN_FILE")]
     token_file: Option<std::path::PathBuf>,
-    /// Print a JSON Schema of the configuration file, and check nothing.
+    /// Print the JSON Schema of the configuration file and exit.
     #[arg(long)]
     schema: bool,
-    /// Print every key with its default as a commented file, and check nothing.
+    /// Print a commented configuration with every key and its default, and exit.
     #[arg(long, conflicts_with_all = ["schema", "connect", "diff"])]
     print_default: bool,
 }
@@ -55,9 +56,9 @@ impl Arguments {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// For people, on stderr.
+    /// Human-readable text on stderr.
     Text,
-    /// An array of findings on stdout.
+    /// A JSON array on stdout.
     Json,
 }
 
@@ -89,7 +90,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             terminal::report(&report);
             match (code, &config) {
                 (OK, Some(config)) => terminal::out(format!(
-                    "{}: good; {}; {series} series in `/metrics`",
+                    "{}: valid; {}; {series} series in `/metrics`",
                     input.file.display(),
                     summary(config)
                 )),

@@ -9,32 +9,33 @@ use super::{OK, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// One line for each dead letter of a route.
+    /// List the dead letters of a route.
     List {
-        /// The route.
+        /// Route name.
         name: String,
-        /// One JSON object.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Everything that is known of one, as JSON, with its payload.
+    /// Show a dead letter and its payload as JSON.
     Show {
-        /// Its id, as `list` shows it.
+        /// Dead letter ID, as printed by `list`.
         id: String,
     },
-    /// Send them on their way again: all of a route, or one by its id. A route that stands still at a message tries that one again.
+    /// Resend all dead letters of a route, or one with `--id`. Without `--id`, a route that stopped
+    /// at an undeliverable message also retries it.
     Replay {
-        /// The route.
+        /// Route name.
         name: String,
-        /// Only this one.
+        /// Apply only to the dead letter with this ID.
         #[arg(long, value_name = "ID")]
         id: Option<String>,
     },
-    /// Remove them for good: all of a route, or one by its id.
+    /// Permanently delete all dead letters of a route, or one with `--id`.
     Discard {
-        /// The route.
+        /// Route name.
         name: String,
-        /// Only this one.
+        /// Apply only to the dead letter with this ID.
         #[arg(long, value_name = "ID")]
         id: Option<String>,
     },
@@ -80,7 +81,7 @@ pub(super) fn told(done: &Value, action: &str) -> String {
     let plural = if messages == 1 { "" } else { "s" };
     match action {
         "discard" => format!("{messages} message{plural} discarded"),
-        _ => format!("{messages} message{plural} on the way again"),
+        _ => format!("{messages} message{plural} queued for replay"),
     }
 }
 

@@ -27,13 +27,13 @@ pub(super) struct Answer {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HttpError {
     /// Only `http://HOST:PORT` and `https://HOST:PORT` are understood.
-    #[error("{url:?} is no http://HOST:PORT or https://HOST:PORT address")]
+    #[error("invalid URL {url:?}: expected http://HOST:PORT or https://HOST:PORT")]
     Url {
         /// As given.
         url: String,
     },
     /// Nobody answers there.
-    #[error("no answer from {host}")]
+    #[error("request to {host} failed")]
     Io {
         /// Where.
         host: String,
@@ -41,7 +41,7 @@ pub(super) enum HttpError {
         source: io::Error,
     },
     /// Somebody answers who speaks no HTTP.
-    #[error("{host} does not speak HTTP")]
+    #[error("{host} did not return a valid HTTP response")]
     NotHttp {
         /// Where.
         host: String,

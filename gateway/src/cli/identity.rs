@@ -19,12 +19,12 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a new key; an existing one is never overwritten.
+    /// Generate a key. Fails if the key file already exists.
     Init(Place),
-    /// Make the next key. The gateway takes it up at its first start after the overlap; until then peers learn to trust it beside
-    /// the old one.
+    /// Generate the next key. The gateway switches to it at its first start after the overlap
+    /// period. Add it to your peers' trust lists before then.
     Rotate(Rotate),
-    /// Print the fingerprint, the line for a peer's trust list, and the addresses that peers dial.
+    /// Print the key's fingerprint and the addresses that peers connect to.
     Show(Show),
     /// Print the certificate as PEM. The private key is never printed.
     Export(Export),
@@ -34,14 +34,14 @@ enum Command {
 struct Export {
     #[command(flatten)]
     place: Place,
-    /// The public half, which is the only one to be had.
+    /// Confirm that only the public certificate is exported.
     #[arg(long, required = true)]
     public: bool,
 }
 
 #[derive(Debug, Args)]
 struct Place {
-    /// The key file, instead of the one the configuration names.
+    /// Key file. Default: the one in the configuration.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -50,7 +50,7 @@ struct Place {
 struct Rotate {
     #[command(flatten)]
     place: Place,
-    /// How long the old key stays in force.
+    /// How long the current key stays active.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = humantime::parse_duration)]
     overlap: Duration,
 }
@@ -59,7 +59,7 @@ struct Rotate {
 struct Show {
     #[command(flatten)]
     place: Place,
-    /// One JSON object.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
@@ -112,7 +112,7 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
     };
     if files.cert_file.is_some() {
         return terminal::fail_with(
-            "whoever issues `identity.cert_file` rotates it: put the new files in their place and restart the gateway",
+            "cannot rotate an externally issued certificate (`identity.cert_file`): replace the certificate and key files, then restart the gateway",
         );
     }
     // Without one in force there is nothing to take over from.
@@ -122,7 +122,7 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
         Ok(next) => {
             let due = humantime::format_rfc3339_seconds(next.due);
             terminal::note(format!(
-                "peers are to trust this key too; the gateway has it from its first start after {due} on"
+                "add this key to your peers' trust lists; the gateway switches to it at its first start after {due}"
             ));
             terminal::out(next.fingerprint)
         }

@@ -25,36 +25,44 @@ use file::Plan;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// A broker to join: `mqtt://HOST`, `amqp://USER@HOST/VHOST` (RabbitMQ), `nats://HOST`, or `tcp://HOST:5556` for a ZeroMQ publisher;
-    /// with TLS `mqtts`, `amqps`, `tls`; AMQP 1.0 is `amqp10://HOST#ADDRESS`. Behind a `#` may stand what is read there: `nats://HOST#plant.>`. May be repeated; without
-    /// any it is asked for.
+    /// Broker URL: `mqtt://HOST`, `amqp://USER@HOST/VHOST` (RabbitMQ), `amqp10://HOST#ADDRESS`
+    /// (AMQP 1.0), `nats://HOST` or `tcp://HOST:5556` (ZeroMQ publisher). For TLS, use `mqtts`,
+    /// `amqps`, `amqp10s` or `tls` (NATS). Append `#` and a topic filter, exchange, subject or
+    /// prefix to choose what to read: `nats://HOST#plant.>`. Can be repeated. If omitted, `init`
+    /// prompts for brokers.
     #[arg(long = "broker", value_name = "URL")]
     brokers: Vec<String>,
-    /// File with the password of the users in the addresses.
+    /// File that contains the password for the users in the broker URLs.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Join each broker to weida peers only. Otherwise what is read at one is copied to all the others.
+    /// Route only between each broker and weida peers. By default, messages from each broker are
+    /// also copied to the other brokers.
     #[arg(long)]
     weida_only: bool,
-    /// Where the gateway serves MQTT clients itself. Default: nowhere; with --image 127.0.0.1:1884, unless --weida-only.
+    /// Add an MQTT listener on this address. Default: none, or 127.0.0.1:1884 with --image unless
+    /// --weida-only is set.
     #[arg(long, value_name = "ADDR")]
     serve_mqtt: Option<SocketAddr>,
-    /// Where weida peers connect. Everybody who reaches it may use the routes, until the grant in the file names keys.
+    /// Listen address for weida peers. Any peer that can reach it can use the routes until you
+    /// restrict the generated grant.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
     weida: SocketAddr,
-    /// The page, health and metrics.
+    /// Listen address for the dashboard, admin API and metrics.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7480")]
     admin: SocketAddr,
-    /// Folder for the key and what waits on the disk, from the folder of the configuration. Default: `data`; with --image its volume.
+    /// Directory for the gateway's key and stored messages, relative to the configuration file.
+    /// Default: `data`, or the image's volume with --image.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Write the file for a container of this image, and say how to start that. The image sets this itself.
+    /// Generate the configuration for a container of this image and print the command that starts
+    /// it. Set automatically inside the image.
     #[arg(long, value_name = "NAME", env = "WEIDA_GATEWAY_IMAGE")]
     image: Option<String>,
-    /// The network of that container. Default: `host`; in any other the addresses above are where its ports are published.
+    /// Container network. Default: `host`. On any other network, the listen addresses become
+    /// published ports.
     #[arg(long, value_name = "NAME", requires = "image")]
     network: Option<String>,
-    /// Write the file, and try nothing.
+    /// Do not test the connections to the brokers.
     #[arg(long)]
     offline: bool,
 }
@@ -71,7 +79,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     // Before anybody answers questions for nothing.
     if path.symlink_metadata().is_ok() {
         return terminal::fail_with(format!(
-            "{} is there already and is not overwritten: edit it, remove it, or name another place with `--config FILE`",
+            "{} already exists: edit it, remove it, or choose another path with `--config FILE`",
             path.display()
         ));
     }
@@ -97,12 +105,11 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     let command = tries::gateway(&path);
     if code == NO_BROKER {
         let login = match &plan.password_file {
-            Some(file) => format!("`username` below it, or the password in {}", file.display()),
-            None => "or write `username` and `password_file` below it where a login is asked for"
-                .to_owned(),
+            Some(file) => format!("check `username` and the password in {}", file.display()),
+            None => "add `username` and `password_file` if the broker requires a login".to_owned(),
         };
         terminal::note(format!(
-            "mend `url` in {}, {login}; `{command} check --connect` tries again",
+            "check the broker's `url` in {} and {login}; then retry with `{command} check --connect`",
             path.display()
         ));
     }
@@ -114,10 +121,12 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         }
     } else if let Some(container) = &plan.container {
         let start = container.start(&plan, &path);
-        terminal::note(format!("once that is mended, start it:\n\n  {start}\n"));
+        terminal::note(format!(
+            "fix the errors above, then start the gateway:\n\n  {start}\n"
+        ));
     } else {
         terminal::note(format!(
-            "once that is mended, `{command} check --connect` tries the brokers and `{command} run` starts it"
+            "fix the errors above, then test the brokers with `{command} check --connect` and start the gateway with `{command} run`"
         ));
     }
     code
@@ -130,7 +139,7 @@ fn say_what_to_try(config: &Config, plan: &Plan, path: &Path) {
         .collect();
     if !taken.is_empty() {
         terminal::note(format!(
-            "another program has {}, perhaps a quickstart or a demo that still runs: end it first, or change `bind`",
+            "address already in use: {}; stop the other process (a quickstart may still be running) or change `bind`",
             taken.join(" and ")
         ));
     }
@@ -139,21 +148,21 @@ fn say_what_to_try(config: &Config, plan: &Plan, path: &Path) {
     }
     let command = tries::gateway(path);
     terminal::note(format!(
-        "start it with `{command} run`; {}",
+        "start the gateway with `{command} run`; {}",
         tries::page(plan, path)
     ));
     let dialled = config.weida_listeners().next();
     let Some((_, listen)) = dialled else { return };
     match key(config) {
         Some(fingerprint) => terminal::note(format!(
-            "then try it in two other terminals; `cargo install --path weida/runtime` brings `weida`, which makes the key me.pem itself:\n\n{}\n",
+            "then try it from two other terminals (install `weida` with `cargo install --path weida/runtime`; it creates the key me.pem on first use):\n\n{}\n",
             tries::commands(
                 plan,
                 &format!("weida://{fingerprint}@{}", tries::dialled(listen.bind))
             )
         )),
         None => terminal::note(format!(
-            "once it runs, `{command} identity show` prints the addresses for `weida sub --identity me.pem ADDRESS`"
+            "once the gateway is running, `{command} identity show` prints the addresses for `weida sub --identity me.pem ADDRESS`"
         )),
     }
 }
@@ -182,20 +191,20 @@ fn plan(arguments: &Arguments, path: &Path) -> Result<Plan, u8> {
         // Also without a terminal: `docker run -i` passes a person's answers through a pipe.
         ask_for_brokers(&mut brokers)?;
         if password_file.is_none() && brokers.iter().any(|it| it.user.is_some()) {
-            password_file = Some(ask("File with the password: ")?.into());
+            password_file = Some(ask("Password file: ")?.into());
         }
     }
     let needs_password = brokers.iter().find(|it| it.user.is_some());
     if let (Some(broker), None) = (needs_password, &password_file) {
         terminal::fail_with(format!(
-            "{} names a user: `--password-file FILE` says where the password is, for the owner alone to read",
+            "the URL for {} includes a user: pass the password with `--password-file FILE`, in a file that only its owner can read",
             broker.url
         ));
         return Err(USAGE);
     }
     if needs_password.is_none() && password_file.is_some() {
         terminal::fail_with(
-            "--password-file is nobody's: name the user in the address, as in `mqtt://USER@HOST`",
+            "--password-file requires a user in a broker URL, as in `mqtt://USER@HOST`",
         );
         return Err(USAGE);
     }
@@ -227,7 +236,7 @@ fn refuse_twins(brokers: &[Broker]) -> Result<(), u8> {
     for (number, broker) in brokers.iter().enumerate() {
         if brokers[..number].iter().any(|it| it.is_twin_of(broker)) {
             terminal::fail_with(format!(
-                "{} is named twice, so its clients would get messages twice: name it once, and add routes to the file for what else is read there",
+                "{} is listed twice, which would duplicate messages: list it once and add more routes to the generated file",
                 broker.url
             ));
             return Err(USAGE);
@@ -250,7 +259,7 @@ fn container_for(arguments: &Arguments, brokers: &[Broker]) -> Result<Option<Con
         && let Some(broker) = brokers.iter().find(|it| it.is_local())
     {
         terminal::fail_with(format!(
-            "in the network {} {} is the gateway's own container: name the broker's container or its machine, or use the network `host`",
+            "on network {}, {} points to the gateway's own container: use the broker's container name or host name, or `--network host`",
             container.network, broker.url
         ));
         return Err(USAGE);
@@ -279,21 +288,21 @@ fn add(brokers: &mut Vec<Broker>, url: &str) -> Result<(), AddressError> {
 
 fn ask_for_brokers(brokers: &mut Vec<Broker>) -> Result<(), u8> {
     terminal::note(format!(
-        "Which brokers are there? {FORMS}; who logs in stands in front of the host: `mqtt://USER@HOST`. Ctrl-D gives up."
+        "Enter the brokers to connect to, one per line (Ctrl-D cancels).\nUse {FORMS}.\nTo log in, put the user before the host: `mqtt://USER@HOST`."
     ));
     let usual = ["mqtt://127.0.0.1", "amqp://127.0.0.1", "nats://127.0.0.1"];
     for url in usual {
         if Broker::parse(url).is_ok_and(|near| reach(&near).is_ok()) {
-            terminal::note(format!("Somebody answers at {url}."));
+            terminal::note(format!("Found a server at {url}."));
         }
     }
     loop {
-        let url = ask("Broker, or nothing when that is all: ")?;
+        let url = ask("Broker URL (empty to finish): ")?;
         if url.is_empty() && !brokers.is_empty() {
             return Ok(());
         }
         if url.is_empty() {
-            terminal::note("At least one is needed.");
+            terminal::note("Enter at least one broker.");
             continue;
         }
         match add(brokers, &url) {
@@ -312,7 +321,7 @@ fn ask_what_is_read(brokers: &mut [Broker]) -> Result<(), u8> {
     let (what, usual) = (broker.kind.reads_what(), broker.kind.reads());
     loop {
         let answer = ask(&format!(
-            "Which {what} is read there? Nothing for `{usual}`: "
+            "Enter the {what} to read from (default `{usual}`): "
         ))?;
         if answer.is_empty() {
             return Ok(());
@@ -336,7 +345,7 @@ fn ask(question: &str) -> Result<String, u8> {
         Ok(0) | Err(_) => {
             terminal::note("");
             terminal::fail_with(
-                "no answer; say what to join: `--broker mqtt://HOST`, or `--serve-mqtt 127.0.0.1:1883`",
+                "no input: pass `--broker mqtt://HOST` or `--serve-mqtt 127.0.0.1:1883`",
             );
             Err(USAGE)
         }
@@ -346,15 +355,15 @@ fn ask(question: &str) -> Result<String, u8> {
 /// Whether anybody is there, in a few words.
 fn knock(broker: &Broker) -> String {
     match reach(broker) {
-        Ok(()) => "somebody answers".to_owned(),
+        Ok(()) => "reachable".to_owned(),
         Err(error) => {
-            format!("nobody answers yet ({error}); the gateway will go on trying")
+            format!("not reachable ({error}); the gateway will keep retrying")
         }
     }
 }
 
 fn reach(broker: &Broker) -> std::io::Result<()> {
-    let mut last = std::io::Error::other("the name has no address");
+    let mut last = std::io::Error::other("the host name did not resolve to an address");
     for address in broker.host.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, PATIENCE) {
             Ok(_) => return Ok(()),
@@ -378,12 +387,12 @@ fn write_files(plan: &Plan, path: &Path) -> Result<(), u8> {
             let code = terminal::fail_with(format!("{}: {error}", file.display()));
             if plan.container.is_some() {
                 terminal::note(format!(
-                    r#"the container needs a folder that it may write: `{} -v "$PWD:/etc/weida-gateway"`; with a rootless engine `--user 0` is you"#,
+                    r#"the container needs a writable directory: run it with `{} -v "$PWD:/etc/weida-gateway"`; with a rootless engine, use `--user 0`"#,
                     container::USER
                 ));
             } else {
                 terminal::note(
-                    "go to a folder that you may write, or name another place with `--config FILE`",
+                    "change to a writable directory, or choose another path with `--config FILE`",
                 );
             }
             return Err(code);

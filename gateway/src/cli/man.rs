@@ -11,8 +11,8 @@ use crate::config;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The folder that they are written into.
-    #[arg(value_name = "FOLDER", default_value = ".")]
+    /// Output directory.
+    #[arg(value_name = "DIR", default_value = ".")]
     folder: PathBuf,
 }
 

@@ -42,7 +42,7 @@ pub const UNREACHABLE: u8 = 7;
 /// The gateway runs and isn't ready.
 pub const NOT_READY: u8 = 8;
 
-/// Joins MQTT to weida: one process beside existing brokers.
+/// Routes messages between MQTT, AMQP, NATS, ZeroMQ and weida.
 #[derive(Debug, Parser)]
 #[command(
     name = "weida-gateway",
@@ -51,7 +51,8 @@ pub const NOT_READY: u8 = 8;
     max_term_width = 100
 )]
 struct Arguments {
-    /// Configuration file.
+    /// Configuration file. Default: `/etc/weida-gateway/gateway.toml`, or `gateway.toml` for
+    /// `init`.
     #[arg(
         long,
         short,
@@ -60,10 +61,11 @@ struct Arguments {
         env = "WEIDA_GATEWAY_CONFIG"
     )]
     config: Option<PathBuf>,
-    /// Log filter, above the one of the file: error, warn, info, debug, trace, or per target.
+    /// Log level (error, warn, info, debug, trace) or per-target filter. Overrides the
+    /// configuration.
     #[arg(long, global = true, value_name = "LEVEL")]
     log: Option<String>,
-    /// Shape of log lines, above the one of the file.
+    /// Log format. Overrides the configuration.
     #[arg(long, global = true, value_name = "FORMAT")]
     log_format: Option<LogShape>,
     #[command(subcommand)]
@@ -72,31 +74,31 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the gateway until a signal drains it.
+    /// Run the gateway in the foreground.
     Run(run::Arguments),
-    /// Try it out: write a configuration for this machine, make a key, run, and say what to try.
+    /// Start a local gateway with a generated configuration and print commands to try.
     Quickstart(quickstart::Arguments),
-    /// Write a configuration that joins the brokers that are there, try them, and check it.
+    /// Generate a configuration for your brokers and test the connections.
     Init(init::Arguments),
-    /// Check the configuration and say everything that is wrong with it.
+    /// Validate the configuration and report all errors and warnings.
     Check(check::Arguments),
-    /// Make or show the key that weida peers know this gateway by.
+    /// Manage the key that identifies this gateway to weida peers.
     Identity(identity::Arguments),
-    /// Edit the password file of MQTT users.
+    /// Manage the users in a password file.
     Passwd(passwd::Arguments),
-    /// Ask a running gateway how it is.
+    /// Show the status of a running gateway.
     Status(status::Arguments),
-    /// Look after the routes of a running gateway.
+    /// Manage the routes and dead letters of a running gateway.
     Routes(routes::Arguments),
-    /// Print completions for a shell.
+    /// Print a shell completion script.
     Completions(Completions),
-    /// Write manual pages into a folder.
+    /// Write man pages to a directory.
     Man(man::Arguments),
 }
 
 #[derive(Debug, Args)]
 struct Completions {
-    /// Which shell.
+    /// Shell to generate the script for.
     shell: clap_complete::Shell,
 }
 

@@ -12,7 +12,7 @@ use crate::config::{Input, credential_files};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The password file, instead of the one `[[credential]]` names.
+    /// Password file. Default: the one in the configuration's `[[credential]]`.
     #[arg(long, global = true, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(subcommand)]
@@ -21,25 +21,25 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Add a user or change a password; reads it from the terminal, or one line from stdin.
+    /// Add a user or change a password. Prompts for the password, or reads one line from stdin.
     Set {
-        /// Name of the user.
+        /// User name.
         user: String,
-        /// Store it so that clients can prove it by SCRAM-SHA-256 and need not say it.
+        /// Store a SCRAM-SHA-256 verifier, so that clients can log in without sending the password.
         #[cfg(feature = "scram")]
         #[arg(long)]
         scram: bool,
     },
     /// Remove a user.
     Delete {
-        /// Name of the user.
+        /// User name.
         user: String,
     },
-    /// Print the names of all users.
+    /// List all users.
     List,
-    /// Whether a password is right: exit code 0 or 1.
+    /// Check a password. Exits with 0 if it is correct, 1 otherwise.
     Verify {
-        /// Name of the user.
+        /// User name.
         user: String,
     },
 }
@@ -64,7 +64,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             if file.delete(user) {
                 Ok(())
             } else {
-                Err(terminal::fail_with(format!("there is no user {user:?}")))
+                Err(terminal::fail_with(format!("user {user:?} not found")))
             }
         }),
         // The password comes first: nobody waits for another one's typing.
@@ -76,7 +76,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
                 existing(&path).and_then(|file| Ok(file.verify(user, &read_password(false)?)));
             match verified {
                 Ok(true) => OK,
-                Ok(false) => terminal::fail_with("user or password is wrong"),
+                Ok(false) => terminal::fail_with("wrong user name or password"),
                 Err(code) => code,
             }
         }
@@ -138,24 +138,26 @@ fn only_file(common: &Common) -> Result<PathBuf, u8> {
     match &files[..] {
         [file] => Ok(file.clone()),
         [] => Err(terminal::fail_with(
-            "the configuration has no [[credential]]; give --file",
+            "the configuration has no [[credential]]; pass --file",
         )),
         _ => Err(terminal::fail_with(
-            "the configuration has several [[credential]]; give --file",
+            "the configuration has more than one [[credential]]; pass --file",
         )),
     }
 }
 
 /// A password from the terminal, twice when it is new, or the first line of stdin.
 fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
-    let io =
-        |error: std::io::Error| terminal::fail_with(format!("can't read the password: {error}"));
+    let io = |error: std::io::Error| {
+        terminal::fail_with(format!("failed to read the password: {error}"))
+    };
     if std::io::stdin().is_terminal() {
         let first = Zeroizing::new(rpassword::prompt_password("Password: ").map_err(io)?);
         if new {
-            let second = Zeroizing::new(rpassword::prompt_password("Once more: ").map_err(io)?);
+            let second =
+                Zeroizing::new(rpassword::prompt_password("Repeat password: ").map_err(io)?);
             if first != second {
-                terminal::fail_with("the two passwords differ");
+                terminal::fail_with("the passwords do not match");
                 return Err(FAILED);
             }
         }

@@ -13,13 +13,13 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 /// The files of a client.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Proofs {
-    /// PEM authorities of the gateway's certificate; an https address needs them.
+    /// CA certificates (PEM) that verify the gateway's certificate. Required for an https URL.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// PEM certificate to show instead of a token.
+    /// Client certificate (PEM) to authenticate with instead of a token.
     #[arg(long, value_name = "FILE", requires = "key_file")]
     cert_file: Option<PathBuf>,
-    /// PEM private key of that certificate.
+    /// Private key (PEM) of the client certificate.
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     key_file: Option<PathBuf>,
 }
@@ -32,7 +32,7 @@ impl Proofs {
         host: &str,
     ) -> io::Result<impl Read + Write + use<>> {
         let Some(ca_file) = &self.ca_file else {
-            return Err(other("an https address needs `--ca-file`"));
+            return Err(other("an https URL requires `--ca-file`"));
         };
         let mut roots = RootCertStore::empty();
         for anchor in certificates(ca_file)? {

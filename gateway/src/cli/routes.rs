@@ -19,59 +19,60 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// One line for each route.
+    /// List the routes with their states and counters.
     List {
-        /// One JSON object.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Everything that is known of one route, as JSON.
+    /// Show the details of a route as JSON.
     Show {
-        /// Its name.
+        /// Route name.
         name: String,
     },
-    /// Take nothing more from its source. What it has goes on; a restart of the gateway forgets it.
+    /// Stop reading from a route's source. Buffered messages are still delivered. The pause lasts
+    /// until `resume` or a restart.
     Pause {
-        /// Its name.
+        /// Route name.
         name: String,
     },
-    /// Let it go on.
+    /// Resume a paused route.
     Resume {
-        /// Its name.
+        /// Route name.
         name: String,
     },
-    /// Say what would become of a message, without sending it.
+    /// Show how a route would handle a message, without sending it.
     Test(Test),
-    /// Send again what it delivered lately, as far as `store.replay_window` keeps it.
+    /// Resend recently delivered messages that are still within `store.replay_window`.
     Replay {
-        /// Its name.
+        /// Route name.
         name: String,
-        /// How far back, as `5m`.
+        /// How far back to replay, for example `5m`.
         #[arg(long, value_name = "TIME")]
         since: String,
     },
-    /// Messages that nobody took.
+    /// Inspect, replay or discard dead letters.
     #[command(subcommand)]
     Dead(dead::Command),
 }
 
 #[derive(Debug, Args)]
 struct Test {
-    /// The route's name.
+    /// Route name.
     name: String,
-    /// Name of the message at the source: a topic, or a weida topic.
+    /// Topic, subject or routing key of the message at the source.
     #[arg(long, value_name = "TOPIC")]
     topic: String,
-    /// File with the payload; only its size counts.
+    /// File that contains the payload. Only its size is used.
     #[arg(long, value_name = "FILE")]
     payload: Option<PathBuf>,
-    /// Its content type.
+    /// Content type of the message.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// A header; may be given again.
+    /// Message header. Can be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     meta: Vec<String>,
-    /// Who sends it, where the route's topic has `{user}`.
+    /// Name of the publishing user, for routes whose topic template contains `{user}`.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
 }
@@ -160,7 +161,7 @@ fn test(asked: &Asked, test: &Test) -> Result<u8, u8> {
     let mut meta = Vec::new();
     for pair in &test.meta {
         let Some((name, value)) = pair.split_once('=') else {
-            terminal::fail_with(format!("--meta {pair:?} is not NAME=VALUE"));
+            terminal::fail_with(format!("invalid --meta {pair:?}: expected NAME=VALUE"));
             return Err(USAGE);
         };
         meta.push([name, value]);

@@ -14,7 +14,7 @@ use crate::supervisor::{self, ExitReport, Given, Manager, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Accept bounds that exceed the memory of this machine.
+    /// Start even if the configured limits add up to more memory than is available.
     #[arg(long)]
     allow_overcommit: bool,
 }
@@ -56,7 +56,7 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
         builder.worker_threads(config.gateway.worker_threads);
     }
     builder.enable_all().build().map_err(|error| {
-        terminal::fail_with(format!("can't start the runtime: {error}"));
+        terminal::fail_with(format!("failed to start the async runtime: {error}"));
         FAILED
     })
 }

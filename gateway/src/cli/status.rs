@@ -15,16 +15,16 @@ use super::{Common, NOT_READY, OK, terminal};
 pub(super) struct Arguments {
     #[command(flatten)]
     at: At,
-    /// Only the exit code: 0 ready, 8 not ready, 7 not reachable.
+    /// Report readiness by exit code only: 0 ready, 8 not ready, 7 unreachable.
     #[arg(long, conflicts_with_all = ["live", "json"])]
     ready: bool,
-    /// Only the exit code: 0 alive, 8 not alive, 7 not reachable.
+    /// Report liveness by exit code only: 0 alive, 8 not alive, 7 unreachable.
     #[arg(long, conflicts_with = "json")]
     live: bool,
-    /// One JSON object.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// The screen again every second, until it is interrupted.
+    /// Refresh every second until interrupted.
     #[arg(long, conflicts_with_all = ["ready", "live", "json"])]
     watch: bool,
 }

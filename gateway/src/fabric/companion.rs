@@ -54,7 +54,7 @@ impl Companion {
                     let _turn = turn;
                     let answering = answer(request, &grants, &published);
                     if tokio::time::timeout(PATIENCE, answering).await.is_err() {
-                        debug!("a question about a subscription took too long");
+                        debug!("subscription query timed out");
                     }
                 });
             }
@@ -94,7 +94,7 @@ async fn answer(mut request: IncomingRequest, grants: &WeidaGrants, published: &
         Ok::<(), weida::Error>(())
     };
     if let Err(error) = sent.await {
-        debug!(err = %error, "who asked did not take the answer");
+        debug!(err = %error, "failed to send the reply to a subscription query");
     }
 }
 

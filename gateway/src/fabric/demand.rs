@@ -135,7 +135,7 @@ impl Demand {
                     Some(PeerEvent::Lost { url, cause: LossCause::PeerClosed(Some(reason)) })
                         if reason.code() == weida::codes::LIMIT_EXCEEDED =>
                     {
-                        warn!(code = "WEI007", %url, filters = held.len(), "the publisher takes fewer filters, asking for wider ones");
+                        warn!(code = "WEI007", %url, filters = held.len(), "publisher's filter limit reached, subscribing with wider filters");
                         self.lock().max = held.len().saturating_sub(1);
                     }
                     Some(_) => {}
@@ -170,7 +170,7 @@ impl Demand {
         let over: Vec<Filter> = over.into_iter().map(|(filter, _)| filter.clone()).collect();
         for filter in over {
             if let Err(error) = subscriber.unsubscribe(filter.as_str()).await {
-                error!(code = "WEI004", err = %error, "a filter is not given back");
+                error!(code = "WEI004", err = %error, "failed to unsubscribe from weida publisher");
             }
             held.remove(&filter);
         }
@@ -180,7 +180,9 @@ impl Demand {
                     held.insert(filter, None);
                 }
                 // Tried again with the next connection.
-                Err(error) => error!(code = "WEI004", err = %error, "a filter is not taken"),
+                Err(error) => {
+                    error!(code = "WEI004", err = %error, "failed to subscribe to weida publisher")
+                }
             }
         }
         let needless = held.values().flatten().min();

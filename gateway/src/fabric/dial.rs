@@ -135,7 +135,7 @@ pub(super) async fn keep_dialled(
                     // Once per change, not once per try.
                     let text = error.to_string();
                     if told.as_ref() != Some(&text) {
-                        warn!(code = "DST002", %url, err = %text, "destination not reached, trying on");
+                        warn!(code = "DST002", %url, err = %text, "failed to connect to destination, retrying");
                         told = Some(text);
                     }
                 }
@@ -163,19 +163,19 @@ async fn follow(endpoint: &impl Dials, url: &str, events: &mut PeerEvents, watch
         };
         match event {
             PeerEvent::Connected { .. } => {
-                info!(code = "DST001", url, "destination reached");
+                info!(code = "DST001", url, "destination connected");
                 watchers.reached();
                 set(true);
             }
             PeerEvent::Lost { cause, .. } => {
-                warn!(code = "DST003", url, %cause, "destination lost, redialling");
+                warn!(code = "DST003", url, %cause, "destination connection lost, reconnecting");
                 set(false);
             }
             PeerEvent::Retrying { attempt, delay, .. } => {
-                debug!(url, attempt, ?delay, "redial scheduled");
+                debug!(url, attempt, ?delay, "reconnect scheduled");
             }
             PeerEvent::GaveUp { why, .. } => {
-                warn!(code = "DST004", url, %why, "redial given up, dialling anew");
+                warn!(code = "DST004", url, %why, "reconnect attempts exhausted, starting over");
                 return;
             }
             // What was missed may have been the last transition; the count is the truth.

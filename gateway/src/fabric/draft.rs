@@ -283,11 +283,11 @@ fn retire(
         let crew = &handle.parts().crew;
         if timeout(drain, crew.finished()).await.is_err() {
             let cut = crew.len();
-            warn!(code = "RTE010", route = %handle.id(), cut, "the route is gone, and what it had is cut");
+            warn!(code = "RTE010", route = %handle.id(), cut, "removed route did not drain in time, abandoning its remaining messages");
             handle.cut().cancel();
             crew.finished().await;
         } else {
-            info!(code = "RTE011", route = %handle.id(), "the route is gone, and has nothing left on its way");
+            info!(code = "RTE011", route = %handle.id(), "removed route has no messages left");
         }
         let kept = &handle.parts().kept;
         let messages = kept.spool.as_ref().map_or(0, |it| it.held().0);
@@ -298,7 +298,7 @@ fn retire(
                 route = %handle.id(),
                 messages,
                 dead_letters,
-                "the store keeps messages of a route that is not configured"
+                "store contains messages for a route that is not configured"
             );
         }
         entry.hang_up();

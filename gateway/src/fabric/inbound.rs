@@ -51,11 +51,13 @@ impl Refused {
 
     const fn reason(self) -> &'static str {
         match self {
-            Self::BadName => "the transfer names no topic and the route's destination needs one",
-            Self::BadTopic => "the topic holds control characters, which MQTT clients close over",
-            Self::Header(_) => "the header cannot be carried",
-            Self::TooLarge => "the payload is larger than the route or its listener takes",
-            Self::Incomplete => "the payload broke off or took too long",
+            Self::BadName => "the message has no topic, but the route's destination requires one",
+            Self::BadTopic => {
+                "the topic contains control characters, which make MQTT clients disconnect"
+            }
+            Self::Header(_) => "a header cannot be forwarded",
+            Self::TooLarge => "the payload exceeds the size limit of the route or listener",
+            Self::Incomplete => "the payload was incomplete or timed out",
         }
     }
 
@@ -73,7 +75,7 @@ impl Refused {
     /// is a loss of the route.
     pub(super) fn lose(self, route: &RouteHandle, payload_bytes: usize) {
         route.parts().ledger.lost(payload_bytes, self.drop_cause());
-        debug!(route = %route.id(), reason = self.reason(), "a copy of a weida publisher is lost");
+        debug!(route = %route.id(), reason = self.reason(), "dropped message from weida publisher");
     }
 
     /// Counts it at the listener and says whose transfer it was and why. The peer hears it too, so it was no message of the
@@ -95,7 +97,7 @@ impl Refused {
             topic = transfer.meta().topic.as_deref().map(Claim).map(tracing::field::debug),
             peer = %Proved::by(transfer.meta().peer.as_ref()),
             addr = transfer.remote_address().map(tracing::field::display),
-            "transfer refused"
+            "rejected message from weida peer"
         );
     }
 }

@@ -511,7 +511,13 @@ impl<'a> Builder<'a> {
                     }
                 }))
             })
-            .map_err(|source| failed(handle, "cannot publish at its path", source))
+            .map_err(|source| {
+                failed(
+                    handle,
+                    "cannot bind a publisher to the route's path",
+                    source,
+                )
+            })
     }
 
     fn pull(
@@ -522,8 +528,8 @@ impl<'a> Builder<'a> {
         reads: &CancellationToken,
     ) -> Result<(), BuildError> {
         let pullers = self.table.endpoints.pullers(path, self.sides);
-        let pullers =
-            pullers.map_err(|source| failed(handle, "cannot pull at its path", source))?;
+        let pullers = pullers
+            .map_err(|source| failed(handle, "cannot bind a puller to the route's path", source))?;
         for (side, puller) in self.sides.iter().zip(pullers) {
             let pump = PullPump {
                 route: Arc::clone(handle),
@@ -549,8 +555,9 @@ impl<'a> Builder<'a> {
         reads: &CancellationToken,
     ) -> Result<(), BuildError> {
         let repliers = self.table.endpoints.repliers(path, self.sides);
-        let repliers =
-            repliers.map_err(|source| failed(handle, "cannot reply at its path", source))?;
+        let repliers = repliers.map_err(|source| {
+            failed(handle, "cannot bind a replier to the route's path", source)
+        })?;
         for (side, replier) in self.sides.iter().zip(repliers) {
             let pump = ReplyPump {
                 route: Arc::clone(handle),
@@ -572,7 +579,7 @@ impl<'a> Builder<'a> {
     fn companion(&mut self, name: &str, side: &WeidaSide, path: &str) -> Result<(), BuildError> {
         let replier = side.listener.replier(path).map_err(|source| BuildError {
             route: RouteId::new(name),
-            what: "cannot reply at its companion path",
+            what: "cannot bind a replier to the companion path",
             source: Some(source),
         })?;
         let companion = Companion {
@@ -750,7 +757,7 @@ fn delivering(handle: &RouteHandle) -> (Entry, RouteService) {
 fn mismatch(config: &RouteConfig) -> BuildError {
     BuildError {
         route: config.route.id.clone(),
-        what: "the pattern does not fit the weida address",
+        what: "the pattern does not match the kind of weida address",
         source: None,
     }
 }

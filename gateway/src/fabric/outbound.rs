@@ -320,7 +320,7 @@ impl RefusalWatch {
                 route = %self.route,
                 url = %self.url,
                 reason = refusing.as_str(),
-                "messages are refused"
+                "destination is rejecting messages"
             );
         }
     }

@@ -26,7 +26,7 @@ pub(super) fn watch(handle: &RouteHandle) -> impl Fn(Outcome) -> Outcome + Clone
             DropCause::RefusedByDestination | DropCause::Unroutable | DropCause::NotAuthorized
         ) && stats.refusing(Refusing::Rejected, started.elapsed())
         {
-            warn!(code = "RTE001", %route, reason = cause.as_str(), "messages are refused");
+            warn!(code = "RTE001", %route, reason = cause.as_str(), "destination is rejecting messages");
         }
         outcome
     }

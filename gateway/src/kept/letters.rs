@@ -182,7 +182,7 @@ impl Letters {
             cause = %why.cause,
             attempts = why.attempts,
             reason = why.error,
-            "a message is a dead letter"
+            "message dead-lettered"
         );
         Ok(())
     }

@@ -113,7 +113,7 @@ impl Kept {
             warn!(
                 code = "RTE005",
                 rows = damaged,
-                "rows of routes cannot be read; they are kept aside, or where they are while the store is full"
+                "found unreadable route records; they are set aside, or left in place while the store is full"
             );
         }
         Ok(Self {
@@ -220,7 +220,7 @@ impl Kept {
                 %route,
                 messages = found.messages,
                 bytes = found.bytes,
-                "messages of an earlier run wait for their destination"
+                "restored pending messages from the store"
             );
         }
         (spills || found.messages > 0).then(|| {
@@ -313,7 +313,7 @@ impl Kept {
                     route = of.route,
                     messages,
                     dead_letters = letters,
-                    "the store keeps messages of a route that is not configured"
+                    "store contains messages for a route that is not configured"
                 );
             }
         }

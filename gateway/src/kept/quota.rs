@@ -124,7 +124,7 @@ impl Quota {
             false => Err(StoreError::Full {
                 needed,
                 bound,
-                unit: "bytes of its tenant",
+                unit: "bytes of tenant quota",
             }),
         }
     }

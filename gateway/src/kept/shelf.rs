@@ -106,7 +106,7 @@ impl Shelf {
             error!(
                 code = "RTE012",
                 route = %self.route,
-                "the store ended: nothing more can be promised, the process stops"
+                "store stopped, shutting down"
             );
             self.lost.cancel();
         }
@@ -178,7 +178,7 @@ impl Shelf {
                 Ok(rows) => return Some(rows),
                 Err(StoreError::Closed) => return None,
                 Err(error) => {
-                    warn!(code = "RTE004", route = %self.route, err = %error, "the store cannot be read");
+                    warn!(code = "RTE004", route = %self.route, err = %error, "failed to read from the store");
                 }
             }
             pause.wait().await;
@@ -200,7 +200,7 @@ impl Shelf {
             code = "RTE005",
             route = %self.route,
             bytes = value.len(),
-            "a row of this route cannot be read; it is kept aside"
+            "unreadable route record set aside"
         );
         let batch = Batch::new().put(aside(&key), value).delete(key);
         let _: Result<(), StoreError> = self.write(batch).await;

@@ -18,373 +18,404 @@ const fn code(code: &'static str, says: &'static str, act: &'static str) -> Code
 }
 
 /// For what is as it should be.
-const NOTHING: &str = "Nothing to do.";
+const NOTHING: &str = "No action is needed.";
 /// For a task of the process that ended by itself.
-const ENDED: &str = "The line says why. The process ends too, so that whoever watches over it starts it again; when it happens twice, please report it.";
+const ENDED: &str = "The log line gives the cause. The gateway exits so that its service manager \
+                     can restart it. If this happens again, please report it.";
 
 /// Every code, by its letters and number.
 pub const CODES: &[Code] = &[
     code(
         "ADM001",
-        "The admin address is not served.",
-        "Most often the address is taken, or not one of this machine: look at `admin.bind`.",
+        "The admin API server failed.",
+        "Check that `admin.bind` is an address of this machine and is not already in use.",
     ),
     code(
         "ADM002",
         "An operator ended a session.",
-        "`by` says who. With `purge` what waited for the client is gone too.",
+        "`by` identifies the operator. With `purge`, the client's queued messages were also \
+         removed.",
     ),
     code(
         "ADM003",
-        "An operator paused a route, or let it go on.",
-        "`by` says who. `routes resume NAME` lets it go on.",
+        "An operator paused or resumed a route.",
+        "`by` identifies the operator. Resume a paused route with `routes resume NAME`.",
     ),
     code(
         "ADM004",
-        "The admin pages have no Unix socket.",
-        "The folder of `admin.socket` is missing or not writable. Commands on this machine need a token until then.",
+        "The admin Unix socket could not be created.",
+        "Check that the directory of `admin.socket` exists and is writable. Without the socket, \
+         local commands need a token.",
     ),
     code(
         "ADM005",
-        "An operator sent dead letters or delivered messages again, or discarded them.",
-        "`by` says who, `messages` how many.",
+        "An operator replayed delivered messages, or replayed or discarded dead letters.",
+        "`by` identifies the operator and `messages` is the count.",
     ),
     code(
         "ALM001",
-        "An alarm is raised.",
-        "`alarm` and `subject` say which: [operating](operating.md#alarms).",
+        "An alarm was raised.",
+        "`alarm` and `subject` identify it. See [alarms](operating.md#alarms).",
     ),
-    code("ALM002", "An alarm is over.", NOTHING),
+    code("ALM002", "An alarm was cleared.", NOTHING),
     code(
         "AMQ001",
-        "The connections to an AMQP broker ended by themselves.",
+        "The connector for an AMQP 0-9-1 broker stopped unexpectedly.",
         ENDED,
     ),
-    code("AMQ002", "An AMQP listener ended by itself.", ENDED),
+    code("AMQ002", "An AMQP listener stopped unexpectedly.", ENDED),
     code(
         "AMQ003",
-        "The connections to an AMQP 1.0 broker ended by themselves.",
+        "The connector for an AMQP 1.0 broker stopped unexpectedly.",
         ENDED,
     ),
     code(
         "AMQ004",
-        "Messages are kept for an AMQP 1.0 client that cannot get them: its address has no route, or its login is gone or may not read there.",
-        "`reason` says which. Give back the route, the login or the grant, or end the link among the sessions: its messages go to the next client.",
+        "Messages are held for an AMQP 1.0 client that can no longer receive them: its address \
+         has no route, its user was removed, or the user lost read access.",
+        "`reason` gives the cause. Restore the route, user or grant, or purge the link's session \
+         to release its messages to the next client.",
     ),
     code(
         "AUD001",
-        "A line of the audit log, where that goes to the log.",
+        "An audit log entry, when the audit log is written to the main log.",
         NOTHING,
     ),
     code(
         "AUD002",
-        "A line of the audit log is lost, or its file could not be rotated.",
-        "The disk is full, or the file is not ours to write. The gateway goes on without.",
+        "An audit log entry could not be written, or the file could not be rotated.",
+        "Check free disk space and the file's permissions. The gateway keeps running.",
     ),
-    code("DST001", "A weida destination is reached.", NOTHING),
+    code(
+        "DST001",
+        "The gateway connected to a weida destination.",
+        NOTHING,
+    ),
     code(
         "DST002",
-        "A weida destination cannot be reached.",
-        "`err` says why: nobody there, another key than the address names, or a firewall that lets no UDP through. It is tried for ever; the same reason is said once.",
+        "The gateway cannot connect to a weida destination.",
+        "See `err`. Check that the peer is running, that its key matches the fingerprint in the \
+         address, and that firewalls allow UDP. The gateway retries indefinitely and logs a \
+         repeated error only once.",
     ),
     code(
         "DST003",
-        "A connection to a weida destination is lost.",
-        "It is dialled again at once. Messages wait, or go the way of the route's `overflow`.",
+        "The connection to a weida destination was lost.",
+        "The gateway reconnects immediately. Meanwhile, messages are buffered, subject to the \
+         route's `overflow` policy.",
     ),
     code(
         "DST004",
-        "A weida destination is dialled anew from the beginning.",
+        "Reconnecting to a weida destination failed, and the gateway is starting over.",
         NOTHING,
     ),
     code(
         "GRT001",
-        "A weida peer asked for something that no grant allows.",
-        "`peer`, `op` and `path` say what a `[[grant]]` would have to name, if it is to be allowed. Copies that a refused subscriber misses are counted as `declined`.",
+        "A weida peer attempted an operation that no grant allows.",
+        "To allow it, add a `[[grant]]` for the logged `peer`, `op` and `path`. Messages withheld \
+         from a denied subscriber are counted as `declined`.",
     ),
     code("LIF001", "The gateway is ready.", NOTHING),
     code(
         "LIF002",
-        "The gateway stops, and finishes what is under way.",
-        "It takes `gateway.drain_timeout` at most.",
+        "The gateway is shutting down and draining in-flight messages.",
+        "This takes at most `gateway.drain_timeout`.",
     ),
     code(
         "LIF003",
-        "A second signal came: what is left is cut.",
-        "At-least-once sources send it again.",
+        "A second signal aborted the drain.",
+        "At-least-once sources redeliver the unacknowledged messages.",
     ),
     code(
         "LIF004",
-        "The gateway has stopped, and says what became of the last messages.",
-        "With work left (exit code 4) a longer `gateway.drain_timeout` helps.",
+        "The gateway has stopped. The fields count what happened to the remaining messages.",
+        "If the drain was incomplete (exit code 4), increase `gateway.drain_timeout`.",
     ),
     code(
         "LIF005",
-        "The gateway did not start.",
-        "`err` says why: most often an address that is taken or a data folder that is another's. See [troubleshooting](troubleshooting.md#it-does-not-start).",
+        "The gateway failed to start.",
+        "See `err`. Common causes are an address that is already in use and a data directory that \
+         belongs to another user or gateway. See [troubleshooting](troubleshooting.md).",
     ),
     code(
         "LIF006",
-        "Somebody told the gateway to stop.",
-        "`signal` says how; `drain` is the admin API.",
+        "A shutdown was requested.",
+        "`signal` names the signal, or is `drain` for a request through the admin API.",
     ),
     code(
         "LIF007",
-        "The limit of open files could not be raised.",
-        "Raise it where the gateway is started, for example `LimitNOFILE=` of its unit.",
+        "The open file limit could not be raised.",
+        "Raise it where the gateway is started, for example with `LimitNOFILE=` in the systemd \
+         unit.",
     ),
     code(
         "LIF008",
-        "There are fewer open files than `max_sessions` may need.",
-        "Raise the limit, or lower `max_sessions`. Clients beyond it are refused.",
+        "The open file limit is too low for `max_sessions`.",
+        "Raise the limit or lower `max_sessions`. Clients beyond the limit are refused.",
     ),
     code(
         "LIF009",
-        "The state of the gateway, written at SIGQUIT.",
+        "A dump of the gateway's state, triggered by SIGQUIT.",
         NOTHING,
     ),
     code(
         "LIF010",
-        "Something panicked.",
-        "A fault of the gateway; please report the line. It costs one connection or message, unless the next lines say that the process ends.",
+        "A panic occurred.",
+        "This is a bug; please report it with the log line. It affects one connection or message, \
+         unless the following lines show a shutdown.",
     ),
     code(
         "LIF011",
-        "A task of the process panicked.",
-        "A fault of the gateway: it ends, to be started again. Please report the lines around it.",
+        "A core task panicked, and the gateway exits.",
+        "This is a bug; please report it with the surrounding log lines. Restart the gateway.",
     ),
     code(
         "LIF012",
-        "A broker, socket or listener that a reload changed cannot be opened any more, and is not served.",
-        "`err` says why: for instance, somebody has just taken the file of its Unix socket. Mend that: it is tried again every minute, and with each reload.",
+        "A broker, socket or listener that a reload changed could not be started and is out of \
+         service.",
+        "Fix the cause in `err`, for example another process using its Unix socket path. The \
+         gateway retries every minute and on each reload.",
     ),
     code(
         "LIF013",
-        "A broker was not reached within 10 s of the start, and the gateway ends.",
-        "So `gateway.strict_start` wants it. `err` says why.",
+        "A broker was not reachable within 10 s of startup, and the gateway exits because \
+         `gateway.strict_start` is set.",
+        "See `err` for the connection error.",
     ),
     code(
         "LIF020",
-        "Another configuration is in force.",
-        "`keys` are the first ones that changed.",
+        "A new configuration is active.",
+        "`keys` lists the first changed keys.",
     ),
-    code("LIF021", "A reload found nothing new.", NOTHING),
+    code("LIF021", "A reload found no changes.", NOTHING),
     code(
         "LIF022",
-        "A new configuration is rejected, and nothing has changed.",
-        "`at` names file and line, `finding` a code of [the configuration](configuration.md#codes). Mend it and reload again.",
+        "A reload was rejected, and the previous configuration remains active.",
+        "`at` gives the file and line, and `finding` the [diagnostic \
+         code](configuration.md#codes). Fix the error and reload again.",
     ),
     code(
         "LIF023",
-        "Certificates or password files have changed and are read again.",
+        "Changed certificates or password files were reloaded.",
         NOTHING,
     ),
     code(
         "LIF030",
-        "The service manager cannot be told that the gateway is ready.",
-        "`NOTIFY_SOCKET` names a socket that does not answer. With `Type=notify` the unit will be taken for one that failed to start.",
+        "The gateway cannot notify the service manager that it is ready.",
+        "Check the socket in `NOTIFY_SOCKET`. With `Type=notify`, systemd treats the start as \
+         failed.",
     ),
     code(
         "LIF031",
-        "The service manager gave a socket that no listener wants.",
-        "`FileDescriptorName=` of the socket has to be the name of an MQTT or weida `[[listen]]`.",
+        "The service manager passed a socket that matches no listener.",
+        "Set the socket's `FileDescriptorName=` to the name of an MQTT or weida `[[listen]]`.",
     ),
     code(
         "LIF032",
-        "The key that `identity rotate` made is in force.",
-        "Peers that pinned the old one alone refuse the gateway from now on.",
+        "The gateway switched to the key created by `identity rotate`.",
+        "Peers that trust only the old key now reject the gateway. Add the new key to their trust \
+         lists.",
     ),
     code(
         "LOG001",
-        "One place of the program logs too fast, and lines are left out.",
-        "`site` says which. They are counted in `log_suppressed_total`; `debug` and `trace` are never left out.",
+        "Log lines were suppressed because they repeated too quickly.",
+        "`site` identifies the log statement, and `log_suppressed_total` counts the lines. \
+         `debug` and `trace` lines are never suppressed.",
     ),
-    code(
-        "LOG002",
-        "An operator set another log filter for a while.",
-        NOTHING,
-    ),
-    code(
-        "LOG003",
-        "The configured log filter is in force again.",
-        NOTHING,
-    ),
+    code("LOG002", "An operator set a temporary log filter.", NOTHING),
+    code("LOG003", "The configured log filter was restored.", NOTHING),
     code(
         "MEM001",
-        "Memory is short, or no longer.",
-        "Above `memory_high` new sessions are refused and sources are read more slowly, above `memory_max` they are not read. Give the process more, or lower bounds: [sizing](sizing.md).",
+        "Memory pressure changed.",
+        "Above `memory_high`, the gateway rejects new sessions and reads sources more slowly. \
+         Above `memory_max`, it stops reading them. Add memory or lower the limits; see \
+         [sizing](sizing.md).",
     ),
-    code("MQT001", "The MQTT listeners ended by themselves.", ENDED),
+    code("MQT001", "The MQTT listeners stopped unexpectedly.", ENDED),
     code(
         "MQT002",
-        "Clients publish what nobody takes.",
-        "No route and no client wants these topics, or nobody subscribes at the weida path they go to. A 5.0 publisher at QoS 1 hears 0x10 each time. Said at the first of a minute.",
+        "MQTT clients published messages that had no recipient.",
+        "No route or client matches the topics, or the route's weida path has no subscriber. MQTT \
+         5 publishers at QoS 1 receive reason code 0x10. Logged at most once a minute.",
     ),
     code(
         "MQT003",
-        "A client reads more slowly than it is sent to, and copies are dropped.",
-        "`mqtt_queue_dropped_total` counts them. A larger `mqtt.queue_messages` bears longer bursts. Said at the first of a minute.",
+        "Messages for a slow MQTT client were dropped.",
+        "`mqtt_queue_dropped_total` counts them. Increase `mqtt.queue_messages` to absorb longer \
+         bursts. Logged at most once a minute.",
     ),
     code(
         "MQT004",
-        "The connection to an MQTT broker ended by itself, or is not made.",
-        "`err` says why. A reload or a restart makes it again.",
+        "The connector for an MQTT broker stopped unexpectedly or failed to start.",
+        "See `err`. Reload or restart the gateway to start it again.",
     ),
     code(
         "MQT006",
-        "The store has messages for MQTT brokers that are not configured.",
-        "They are sent when a broker of that name is configured again and the gateway restarts.",
+        "The store contains messages for MQTT brokers that are not configured.",
+        "To send them, configure a broker with the same name and restart the gateway.",
     ),
     code(
         "NAT001",
-        "The connections to a NATS server ended by themselves.",
+        "The connector for a NATS server stopped unexpectedly.",
         ENDED,
     ),
     code(
         "RTE001",
-        "A destination refuses messages.",
-        "`reason` says why: nobody serves the path, exchange or stream, or the gateway may not write there. The state of the route says so until one is taken.",
+        "A destination is rejecting messages.",
+        "See `reason`. Check that the path, exchange or stream exists and that the gateway may \
+         write to it. The route's state shows the error until a message is accepted.",
     ),
     code(
         "RTE002",
-        "A fan-out dropped copies: a subscriber was too slow.",
-        "It never waits. Who must have every message pulls them over a `push` route. Said at the first of a minute.",
+        "A `publish` route dropped messages for a slow subscriber.",
+        "Publishing never waits for subscribers. Use a `push` route for consumers that need every \
+         message. Logged at most once a minute.",
     ),
     code(
         "RTE003",
-        "Reports that weida pushers ordered are lost.",
-        "They order them and do not read them. Said at the first of a minute.",
+        "Delivery reports for weida pushers were dropped.",
+        "The pushers request reports but do not read them. Logged at most once a minute.",
     ),
     code(
         "RTE004",
-        "The store cannot be read, and a route waits for it.",
-        "Look at the disk. It is tried again.",
+        "A route is waiting because the store cannot be read.",
+        "Check the disk. The gateway retries the read.",
     ),
     code(
         "RTE005",
-        "A row of the store cannot be read.",
-        "The disk, or somebody, changed the file. The row is kept aside, and the messages around it go on.",
+        "A record in the store is unreadable.",
+        "The file was corrupted or modified; check the disk. The record is set aside, and the \
+         other messages are delivered.",
     ),
     code(
         "RTE006",
-        "A message is a dead letter: nobody took it.",
-        "`reason` is the last answer. `routes dead list NAME` shows it, `routes dead replay NAME` sends it again.",
+        "A message could not be delivered and was dead-lettered.",
+        "`reason` is the last error. Inspect the message with `routes dead list NAME` and resend \
+         it with `routes dead replay NAME`.",
     ),
     code(
         "RTE007",
-        "Messages of an earlier run wait for their destination.",
+        "Undelivered messages from a previous run were restored from the store.",
         NOTHING,
     ),
     code(
         "RTE008",
-        "The store keeps messages of a route that is not configured.",
-        "A route of that name would send them.",
+        "The store contains messages for a route that is not configured.",
+        "To send them, configure a route with the same name.",
     ),
     code(
         "RTE009",
-        "A route stands still at a message that nobody takes.",
-        "So `dead_letter.to = \"stop\"` wants it. Mend the destination, then `routes resume NAME`. A message that can't enter the route (`cause`: too large, too many headers) ends with that, and is counted: if it is wanted, change the route first.",
+        "A route stopped at an undeliverable message because `dead_letter.to = \"stop\"` is set.",
+        "Fix the destination, then run `routes resume NAME`. If the route itself rejected the \
+         message (`cause` shows that it is too large or has too many headers), resuming discards \
+         and counts it. To keep it, change the route first.",
     ),
     code(
         "RTE010",
-        "A route that was removed had messages left after `drain_timeout`, and they are cut.",
-        "At-least-once sources have them again.",
+        "A removed route still had messages after `drain_timeout` and abandoned them.",
+        "At-least-once sources redeliver them.",
     ),
-    code(
-        "RTE011",
-        "A route that was removed has finished everything.",
-        NOTHING,
-    ),
+    code("RTE011", "A removed route finished draining.", NOTHING),
     code(
         "RTE012",
-        "The store ended, and the process with it.",
-        "Nothing more could be promised. `STO006` or `STO001` before it says why.",
+        "The store stopped, and the gateway exits because it can no longer persist messages.",
+        "See the preceding `STO006` or `STO001` line for the cause.",
     ),
     code(
         "RTE013",
-        "What removed routes had delivered stays in the store.",
-        "It takes room until a later start can remove it.",
+        "The replay history of removed routes could not be deleted from the store.",
+        "It uses disk space until a later start deletes it.",
     ),
     code(
         "RTE014",
-        "A route is in another state.",
-        "`reason` says why it does nothing. Changes between `idle` and `flowing` are not logged.",
+        "A route changed state.",
+        "`reason` explains why it is not delivering. Changes between `idle` and `flowing` are not \
+         logged.",
     ),
     code(
         "STO001",
-        "The store cannot write.",
-        "The disk is full, read-only or failing. Messages that would be written wait at their sources.",
+        "A write to the store failed.",
+        "Check whether the disk is full, read-only or failing. Messages that must be stored wait \
+         at their sources.",
     ),
-    code("STO002", "The store writes again.", NOTHING),
+    code("STO002", "Writes to the store succeed again.", NOTHING),
     code(
         "STO003",
-        "The store refuses what makes it larger.",
-        "It is at `store.max_bytes`, or the disk at `store.min_free_disk`. Routes that spill wait until something has left.",
+        "The store is full and rejects new data.",
+        "It reached `store.max_bytes`, or free disk space fell to `store.min_free_disk`. Routes \
+         that spool wait until space is freed.",
     ),
     code(
         "STO004",
-        "The store was damaged, and a new one has the rows that could be read.",
-        "`aside` is the old file, `gaps` how often rows are missing. Look at the disk.",
+        "The store was damaged, and its readable records were copied to a new file.",
+        "`aside` is the old file, and `gaps` is the number of places where records are missing. \
+         Check the disk.",
     ),
     code(
         "STO005",
-        "The file of the store was opened again after an error.",
+        "The store file was reopened after an error.",
         NOTHING,
     ),
     code(
         "STO006",
-        "The disk failed to sync, and the gateway ends.",
-        "Nothing it promised from then on would be certain. Look at the disk before you start it again.",
+        "A disk sync failed, and the gateway exits because later writes might not be durable.",
+        "Check the disk before restarting the gateway.",
     ),
     code(
         "TRC001",
-        "The collector takes no spans, and they are dropped.",
-        "`err` says why. Most often `telemetry.otlp.protocol` is not what that port speaks: `grpc` at 4317, `http/protobuf` at 4318. Messages go on as ever.",
+        "Spans could not be exported to the collector and are dropped.",
+        "See `err`. Check that `telemetry.otlp.protocol` matches the port: `grpc` for 4317, \
+         `http/protobuf` for 4318. Message delivery is not affected.",
     ),
-    code("TRC002", "The collector takes spans again.", NOTHING),
+    code("TRC002", "Span export works again.", NOTHING),
     code(
         "WEI002",
-        "A message of a weida peer cannot be carried.",
-        "`cause` and `reason` say why; the peer hears it.",
+        "A message from a weida peer was rejected.",
+        "See `cause` and `reason`. The peer receives the rejection.",
     ),
     code(
         "WEI003",
-        "A subscription at a weida publisher is down.",
-        "It is made again. What is published meanwhile is missed: a fan-out keeps nothing.",
+        "A subscription to a weida publisher is down.",
+        "The gateway resubscribes automatically. Messages published in the meantime are missed.",
     ),
     code(
         "WEI004",
-        "A filter could not be asked for at a weida publisher, or not given back.",
-        "The next connection asks again.",
+        "Subscribing to or unsubscribing from a filter at a weida publisher failed.",
+        "The gateway retries on the next connection.",
     ),
     code(
         "WEI005",
-        "Handshakes of weida peers failed.",
-        "A peer that proves no key, one that `identity.trust` does not name, or no weida at all. Said at the first of a minute.",
+        "Handshakes with weida peers failed.",
+        "The peer presented no key, is not listed in `identity.trust`, or is not a weida client. \
+         Logged at most once a minute.",
     ),
     code(
         "WEI006",
-        "Weida connections are refused: as many as may be are there.",
-        "`limits.max_connections_per_ip` and its neighbours are the bounds. Said at the first of a minute.",
+        "Connections from weida peers were refused because a connection limit was reached.",
+        "Check `limits.max_connections_per_ip` and the other connection limits. Logged at most \
+         once a minute.",
     ),
     code(
         "WEI007",
-        "A weida publisher takes fewer filters than it was asked for.",
-        "Wider ones are asked for instead, and what is too much is left out here.",
+        "A weida publisher accepts fewer filters than the gateway needs.",
+        "The gateway subscribes with wider filters and discards the extra messages.",
     ),
-    code("ZMQ001", "A ZeroMQ socket ended by itself.", ENDED),
+    code("ZMQ001", "A ZeroMQ socket stopped unexpectedly.", ENDED),
     code(
         "ZMQ002",
-        "A ZeroMQ subscriber reads more slowly than it is sent to, and copies are dropped.",
-        "`zmq_lost_total` counts them. A larger `zmq.sndhwm` bears longer bursts. Said at the first of a minute.",
+        "Messages for a slow ZeroMQ subscriber were dropped.",
+        "`zmq_lost_total` counts them. Increase `zmq.sndhwm` to absorb longer bursts. Logged at \
+         most once a minute.",
     ),
 ];
 
 /// The page of the book, with a section for each code.
 #[must_use]
 pub fn page() -> String {
-    let mut page = "# Codes of the log\n\nA line of the log that somebody may have to act on has a `code`. This is every one, with what to do. Refusals of single clients and the comings and \
-                    goings of brokers have none: [the configuration](configuration.md#what-the-log-says-of-refusals-and-losses) lists them.\n"
+    let mut page = "# Log codes\n\n\
+        Look up the `code` field of a log line here to see what happened and what to do. Lines about\n\
+        rejected clients and broker connections have no code; the\n\
+        [configuration reference](configuration.md#what-the-log-says-of-refusals-and-losses) lists them.\n"
         .to_owned();
     for Code { code, says, act } in CODES {
         // Writing into a String cannot fail.

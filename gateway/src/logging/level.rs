@@ -37,7 +37,7 @@ pub enum OverrideError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// This process did not begin to log.
-    #[error("this process logs nothing")]
+    #[error("logging is not initialized")]
     Silent,
 }
 
@@ -59,12 +59,7 @@ pub(crate) fn fix() {
 pub fn override_for(filter: &str, time: Duration) -> Result<(), OverrideError> {
     put(filter)?;
     level().until = Some(Instant::now() + time);
-    info!(
-        code = "LOG002",
-        filter,
-        ?time,
-        "another log filter for a while"
-    );
+    info!(code = "LOG002", filter, ?time, "temporary log filter set");
     Ok(())
 }
 
@@ -90,10 +85,7 @@ pub(crate) fn tick(now: Instant) {
         let filter = level.configured.clone();
         drop(level);
         let _: Result<(), OverrideError> = put(&filter);
-        info!(
-            code = "LOG003",
-            filter, "the log filter is the configured one again"
-        );
+        info!(code = "LOG003", filter, "configured log filter restored");
     }
 }
 

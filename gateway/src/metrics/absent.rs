@@ -5,7 +5,7 @@ use weida_bridge::metrics::{self as names, Metric};
 /// Every listed metric that no scrape of this version shows.
 pub const NOT_IN_THIS_VERSION: &[(Metric, &str)] = &[(
     names::PEER_STREAMS,
-    "the QUIC library does not tell how many streams are open",
+    "the QUIC library does not report the number of open streams",
 )];
 
 /// The table of `docs/metrics.md`.
@@ -30,7 +30,7 @@ pub fn reference() -> String {
             metric.help
         );
     }
-    page += "\n## Listed, and not in this version\n\n| Name | Why |\n| --- | --- |\n";
+    page += "\n## Reserved names\n\nThis version does not export these metrics.\n\n| Name | Reason |\n| --- | --- |\n";
     for (metric, why) in NOT_IN_THIS_VERSION {
         page += &format!("| `{}` | {why} |\n", metric.name);
     }

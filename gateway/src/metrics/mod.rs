@@ -24,7 +24,7 @@ use crate::logging;
 use crate::state::{State, Value};
 
 /// Help text of a series that an adapter names itself.
-const ADAPTER_HELP: &str = "Counted by the adapter; its page in docs/protocols says what.";
+const ADAPTER_HELP: &str = "Protocol-specific metric; see the protocol's page in docs/protocols.";
 
 /// Text of one scrape.
 ///

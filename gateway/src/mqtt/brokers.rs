@@ -145,7 +145,9 @@ impl Dialled {
         };
         let connector = connector.map_err(|refused| line(&refused))?;
         let Some((_, metrics)) = connector.metrics().pop() else {
-            return Err(format!("broker {name:?} is not in its own configuration"));
+            return Err(format!(
+                "internal error: broker {name:?} missing from the adapter configuration"
+            ));
         };
         let stop = adapters.token().child_token();
         let one = One {
@@ -163,7 +165,7 @@ impl Dialled {
         adapters.spawn(async move {
             let ended = connector.run(stop.clone()).await;
             if let Err(error) = &ended {
-                error!(code = "MQT004", err = %line(error), "the connection to an MQTT broker ended");
+                error!(code = "MQT004", err = %line(error), "MQTT connector stopped unexpectedly");
             }
             if !stop.is_cancelled() {
                 failed.cancel();
@@ -243,7 +245,7 @@ impl Dialled {
                     code = "MQT004",
                     broker = &*name,
                     err = refused,
-                    "the broker is not dialled"
+                    "failed to start MQTT connector"
                 );
             }
         }

@@ -309,14 +309,13 @@ impl RouteHandle {
     pub fn state(&self, now: Instant) -> (RouteState, Option<&'static str>) {
         let parts = &self.parts;
         if parts.pause.is_paused() {
-            return (RouteState::Paused, Some("an operator paused it"));
+            return (RouteState::Paused, Some("paused by an operator"));
         }
         if parts.crew.is_broken(now) {
-            return (RouteState::Broken, Some("it panics again and again"));
+            return (RouteState::Broken, Some("the route keeps panicking"));
         }
         if parts.kept.halt.is_stopped() {
-            let why =
-                "it stopped at a message that nobody takes: `routes dead replay` tries it again";
+            let why = "stopped at an undeliverable message; retry it with `routes dead replay`";
             return (RouteState::Broken, Some(why));
         }
         let reaches = [Direction::Ingress, Direction::Egress].map(|end| *self.reaches.of(end));
@@ -333,7 +332,7 @@ impl RouteHandle {
         if !parts.presence.is_here() {
             let reason =
                 if parts.stats.last_success().is_some() || parts.ledger.snapshot().received > 0 {
-                    "the destination is away"
+                    "the destination is disconnected"
                 } else {
                     "the destination was not reached yet"
                 };
@@ -342,7 +341,7 @@ impl RouteHandle {
         if !self.source.is_here() {
             let reason = match self.source.visit() {
                 0 => "the weida publisher was not reached yet",
-                _ => "the weida publisher is away",
+                _ => "the weida publisher is disconnected",
             };
             return (RouteState::Retrying, Some(reason));
         }
@@ -356,31 +355,37 @@ impl RouteHandle {
         if parts.stats.is_silent() && row.in_flight + row.queued > passing {
             return (
                 RouteState::Retrying,
-                Some("the destination does not answer within attempt_timeout"),
+                Some("the destination did not respond within attempt_timeout"),
             );
         }
         if parts.kept.letters.as_ref().is_some_and(|it| it.is_full()) {
-            return (RouteState::Blocked, Some("its dead letters are full"));
+            return (RouteState::Blocked, Some("the dead-letter queue is full"));
         }
         let spool = parts.kept.spool.as_ref();
         if spool.is_some_and(|it| it.is_refused() && it.waits_since().is_some()) {
-            let why = "the store takes no more: what can't be delivered waits at its source";
+            let why = "the store is full; undelivered messages wait at the source";
             return (RouteState::Blocked, Some(why));
         }
         if self.terms.flow.breaker_state() != BreakerState::Closed {
-            let reason = "the breaker is open: the destination failed again and again";
+            let reason = "the circuit breaker is open after repeated failures";
             return (RouteState::Retrying, Some(reason));
         }
         if parts.presence.is_blocked(now) {
-            return (RouteState::Blocked, Some("the destination takes nothing"));
+            return (
+                RouteState::Blocked,
+                Some("the destination is not accepting messages"),
+            );
         }
         if parts.stats.blocked() > 0 {
-            return (RouteState::Blocked, Some("it is full and its source waits"));
+            return (
+                RouteState::Blocked,
+                Some("the buffer is full; applying backpressure to the source"),
+            );
         }
         if parts.stats.retrying() > 0 {
             return (
                 RouteState::Retrying,
-                Some("messages wait for their next attempt"),
+                Some("messages are waiting to be retried"),
             );
         }
         let flows = parts

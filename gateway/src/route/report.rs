@@ -160,7 +160,7 @@ async fn tell(
 ) {
     for level in reached.map_or(&[][..], reportable) {
         if let Err(error) = reporter.report((*level).into(), payload_bytes).await {
-            debug!(err = %error, "a level cannot be reported");
+            debug!(err = %error, "failed to send delivery report");
         }
     }
     let mut finishing = pin!(reporter.finish());
@@ -172,14 +172,14 @@ async fn tell(
             Ok(_place) => finishing.await,
             Err(_full) => {
                 telling.lose(ReportLossCause::Full);
-                debug!("a report is not sent: too many pushers take none");
+                debug!("delivery report dropped: too many unread reports");
                 return;
             }
         },
     };
     if let Err(error) = finished {
         telling.lose(ReportLossCause::NotTaken);
-        debug!(err = %error, "a report was not finished");
+        debug!(err = %error, "failed to finish delivery report");
     }
 }
 

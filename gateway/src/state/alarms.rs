@@ -27,33 +27,33 @@ const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
 /// Days that a certificate has left at most; the alarm is raised anew at each.
 const STAGES: [(u32, &str); 4] = [
-    (0, "its certificate has ended"),
-    (1, "its certificate ends within a day"),
-    (7, "its certificate ends within 7 days"),
-    (14, "its certificate ends within 14 days"),
+    (0, "certificate has expired"),
+    (1, "certificate expires within a day"),
+    (7, "certificate expires within 7 days"),
+    (14, "certificate expires within 14 days"),
 ];
 const CERTIFICATE_ENDS: &str = "certificate_ends";
 
-/// Something that an operator should look at.
+/// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Alarm {
     /// `broker_down`, `route_stuck`, `certificate_ends`, `reload_rejected`, `files_rejected`, `sessions_not_kept`, `store_full`,
     /// `memory_high`, `clients_banned`, `store_repaired`, `open_files`, `clock_step`.
     pub code: String,
-    /// Which broker, route or listener.
+    /// The affected broker, route or listener.
     pub subject: String,
-    /// What is wrong.
+    /// Description of the problem.
     pub message: String,
 }
 
-/// An alarm with its times.
+/// An alarm with its start and end times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct RaisedAlarm {
-    /// As it was raised.
+    /// The alarm as it was raised.
     pub alarm: Alarm,
-    /// When that was.
+    /// When the alarm was raised.
     pub since: String,
-    /// When it was over, or another one took its place.
+    /// When the alarm was cleared or replaced.
     pub until: Option<String>,
 }
 
@@ -75,7 +75,7 @@ impl Alarms {
         // Not `now`, which is when this look was due: a process that was held up has seen no step.
         found.extend(self.clock_step(Instant::now(), SystemTime::now()));
         if self.damages.as_ref().is_some_and(|count| count() > 0) {
-            let message = "the store was damaged: what could not be read is kept aside";
+            let message = "the store was damaged; unreadable data was set aside";
             found.push(alarm("store_repaired", "store", message.to_owned()));
         }
         self.tell(state, found);
@@ -89,7 +89,7 @@ impl Alarms {
             self.step = Some((now, off));
         }
         let (_, off) = self.step.filter(|(at, _)| now < *at + STEP_STANDS)?;
-        let message = format!("the clock of the machine stepped by {} s", off.as_secs());
+        let message = format!("the system clock jumped by {} s", off.as_secs());
         Some(alarm("clock_step", "process", message))
     }
 
@@ -130,7 +130,7 @@ impl Alarms {
                     code = "ALM002",
                     alarm = old.code,
                     subject = old.subject,
-                    "an alarm is over"
+                    "alarm cleared"
                 );
                 state
                     .events()
@@ -187,7 +187,7 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
         }
     }
     if !state.reloads().last_succeeded() {
-        let message = "the newest configuration was rejected; the one before is in force";
+        let message = "the last reload was rejected; the previous configuration remains active";
         found.push(alarm(
             "reload_rejected",
             "configuration",
@@ -195,33 +195,34 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
         ));
     }
     if !state.reloads().files_are_good() {
-        let message = "a certificate or password file is no good; the one before is in force";
+        let message =
+            "a certificate or password file is invalid; the previous version remains active";
         found.push(alarm("files_rejected", "configuration", message.to_owned()));
     }
     if !state.keeps_sessions() {
-        let message = "the store does not write: what sessions are promised is not kept";
+        let message = "the store cannot write; sessions are not being persisted";
         found.push(alarm("sessions_not_kept", "store", message.to_owned()));
     }
     for route in state.routes().iter() {
         let kept = &route.parts().kept;
         if kept.spool.as_ref().is_some_and(|it| it.is_refused()) {
-            let message = "the store takes no more of it: what waits does so at its source";
+            let message = "the store is full; new messages wait at the source";
             found.push(alarm("store_full", route.id().as_str(), message.to_owned()));
         }
     }
     if state.pressure() != Level::None {
-        let message = "the process is short of memory: new sessions are refused, routes hold less";
+        let message = "memory is low; new sessions are rejected and routes buffer less";
         found.push(alarm("memory_high", "process", message.to_owned()));
     }
     for listener in state
         .refusal_log()
         .lately(RefusedCause::Banned.as_str(), now)
     {
-        let message = "clients are kept out for a while: logins failed, rules were broken, or a client id changed hands, again and again";
+        let message = "clients are temporarily banned after repeated failed logins, protocol violations or client ID takeovers";
         found.push(alarm("clients_banned", &listener, message.to_owned()));
     }
     if let Some(limit) = near_file_limit() {
-        let message = format!("nearly all of the {limit} files that it may open are open");
+        let message = format!("close to the limit of {limit} open files");
         found.push(alarm("open_files", "process", message));
     }
     found
@@ -251,7 +252,7 @@ mod tests {
         );
         assert_eq!(state.pulse().alarms(), []);
         let recent = state.pulse().recent_alarms();
-        assert_eq!(recent[0].alarm.message, "its certificate has ended");
+        assert_eq!(recent[0].alarm.message, "certificate has expired");
         assert!(recent.iter().all(|it| it.until.is_some()));
         assert_eq!((0..300).map(|it| look(it % 2)).max(), Some(MAX_RECENT));
     }

@@ -78,9 +78,10 @@ impl State {
     pub(super) fn brokers_lack(&self) -> Option<&'static str> {
         let brokers = self.brokers();
         if brokers.iter().any(|it| it.missing) || self.unreached().is_some() {
-            return Some("a required broker was not connected yet");
+            return Some("a required broker has not connected yet");
         }
         let is_strict = self.configured.strict_readiness.load(Ordering::Relaxed);
-        (is_strict && brokers.iter().any(|it| it.state != "running")).then_some("a broker is away")
+        (is_strict && brokers.iter().any(|it| it.state != "running"))
+            .then_some("a broker is disconnected")
     }
 }

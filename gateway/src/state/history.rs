@@ -40,31 +40,31 @@ impl Past {
     }
 }
 
-/// Messages that were lost between two points.
+/// Messages dropped between two points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Lost {
-    /// Points since then; 0 is the newest one.
+    /// Index of the point, counted back from the newest, which is 0.
     pub ago: usize,
-    /// A word of the closed list of causes.
+    /// Drop cause.
     pub cause: String,
-    /// How many.
+    /// Number of messages.
     pub messages: u64,
 }
 
-/// What a route moved, oldest first; every number is a rate per second.
+/// Traffic of a route as rates per second, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, ToSchema)]
 pub struct Track {
-    /// Messages that entered the route.
+    /// Messages received.
     pub received: Vec<f32>,
-    /// Messages that reached what it asks for.
+    /// Messages delivered.
     pub delivered: Vec<f32>,
-    /// Messages that were lost.
+    /// Messages dropped.
     pub dropped: Vec<f32>,
-    /// Payload bytes that entered.
+    /// Payload bytes received.
     pub received_bytes: Vec<f32>,
-    /// Payload bytes that were delivered.
+    /// Payload bytes delivered.
     pub delivered_bytes: Vec<f32>,
-    /// What was lost, by cause.
+    /// Dropped messages, by cause.
     pub lost: Vec<Lost>,
 }
 

@@ -27,27 +27,27 @@ pub enum Order {
     },
 }
 
-/// How a reload went.
+/// Result of a reload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(tag = "result", rename_all = "lowercase")]
 pub enum Reloaded {
-    /// Another configuration is in force.
+    /// The new configuration is active.
     Applied {
-        /// Which one, counted from 1.
+        /// Generation of the new configuration, starting at 1.
         generation: u64,
-        /// What it says differently.
+        /// Differences from the previous configuration.
         changes: Vec<Change>,
     },
-    /// It says what is in force already.
+    /// The configuration has not changed.
     Unchanged {
-        /// What stays in force.
+        /// Generation of the active configuration.
         generation: u64,
     },
-    /// Nothing has changed.
+    /// The new configuration was rejected and the previous one remains active.
     Rejected {
-        /// What stays in force.
+        /// Generation of the active configuration.
         generation: u64,
-        /// Why.
+        /// Why the configuration was rejected.
         findings: Vec<Finding>,
     },
 }
@@ -85,10 +85,10 @@ const SHOWN: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     /// Too many wait already.
-    #[error("other orders wait already")]
+    #[error("other commands are pending; try again later")]
     Busy,
     /// The process is ending, or has not begun.
-    #[error("the process takes no orders now")]
+    #[error("the gateway is not accepting commands right now")]
     Closed,
 }
 

@@ -32,12 +32,12 @@ pub struct Rate {
     pub delivered_bytes: f64,
 }
 
-/// What went wrong last; it may be over.
+/// The most recent error, which may since have been resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct LastError {
-    /// When it was last seen, to the second.
+    /// When the error last occurred, to the second.
     pub at: String,
-    /// What it was.
+    /// Error message.
     pub message: String,
 }
 
@@ -156,7 +156,7 @@ impl Pulse {
                 // A message now and then is no news.
                 let is_well = |it| matches!(it, RouteState::Idle | RouteState::Flowing);
                 if !(is_well(is) && is_well(beat.state)) {
-                    info!(code = "RTE014", route = %route.id(), state = is.as_str(), reason, "a route is in another state");
+                    info!(code = "RTE014", route = %route.id(), state = is.as_str(), reason, "route state changed");
                 }
 
                 (beat.state, beat.since) = (is, now);
@@ -201,7 +201,7 @@ impl Pulse {
             let seen = known.entry(broker.name).or_default();
             // It came and went between two looks.
             let was_away = seen.was_running && broker.connects > seen.connects;
-            let short = was_away.then_some("the connection ended, and was made again at once");
+            let short = was_away.then_some("connection lost and immediately re-established");
             if let Some(error) = broker.reason.or(short) {
                 seen.last_error = Some(LastError::now(error));
             }

@@ -16,30 +16,30 @@ const FOLD: Duration = Duration::from_secs(60);
 /// Newest lines among which the same one is looked for.
 const FOLD_AMONG: usize = 64;
 
-/// One refusal, or several of the same.
+/// A rejected client operation. Repeats share one entry.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct RefusalLine {
-    /// Grows by one with each line.
+    /// Sequence number.
     pub id: u64,
-    /// When it was first said.
+    /// Time of the first occurrence.
     pub at: String,
-    /// Which listener.
+    /// Listener name.
     pub listener: String,
     /// `connect`, `publish`, `subscribe`.
     pub op: String,
-    /// A word of the closed list of causes.
+    /// Why the operation was rejected.
     pub cause: String,
-    /// Who proved to be somebody; nobody did when it is absent.
+    /// Authenticated principal. Absent if the client did not authenticate.
     pub principal: Option<String>,
-    /// What the other side calls itself: a claim, and proof of nothing.
+    /// Client ID as sent by the client. Not authenticated.
     pub unproved_id: Option<String>,
-    /// Where it comes from.
+    /// Remote address of the client.
     pub address: Option<String>,
     /// Topic, filter or path.
     pub name: Option<String>,
-    /// What it was answered.
+    /// Reason code sent to the client.
     pub answer: Option<String>,
-    /// How often within a minute.
+    /// Number of occurrences within a minute.
     pub count: u64,
     #[serde(skip)]
     since: Option<Instant>,

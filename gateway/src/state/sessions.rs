@@ -11,36 +11,36 @@ use super::State;
 /// Numbers below this are those of sessions that may outlive their connections.
 const FIRST_CLIENT: u64 = 1 << 44;
 
-/// One session of a foreign client.
+/// A client session on a listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SessionInfo {
-    /// Its number here.
+    /// Session number, assigned by the gateway.
     pub number: u64,
-    /// Whose it is.
+    /// Protocol of the session.
     pub protocol: String,
-    /// Where its client was connected last.
+    /// Listener that the client last connected to.
     pub listener: Option<String>,
-    /// Whose that listener is.
+    /// Tenant that owns the listener.
     pub tenant: Option<String>,
-    /// What its client calls itself: a claim.
+    /// Client ID as sent by the client. Not authenticated.
     pub unproved_id: String,
-    /// Who its client proved to be; `anonymous` is nobody.
+    /// Authenticated principal, or `anonymous`.
     pub principal: String,
-    /// Where its client is; nothing while it is away.
+    /// Remote address. Absent while the client is disconnected.
     pub address: Option<String>,
-    /// Whether its client is there.
+    /// Whether the client is connected.
     pub connected: bool,
-    /// For how long.
+    /// Seconds since the client connected.
     pub for_seconds: Option<u64>,
-    /// How long ago it said something; heartbeats of ZeroMQ do not count.
+    /// Seconds since the client last sent data, not counting ZeroMQ heartbeats.
     pub silent_seconds: Option<u64>,
-    /// Messages that its client was sent and has not answered for.
+    /// Messages sent to the client and not yet acknowledged.
     pub in_flight: u64,
-    /// Filters that it holds.
+    /// Number of subscriptions.
     pub filters: u64,
-    /// Messages that wait for it or are on their way to it.
+    /// Messages queued for the client or in flight to it.
     pub queued: u64,
-    /// Their bytes.
+    /// Size of those messages in bytes.
     pub queued_bytes: u64,
 }
 

@@ -68,7 +68,7 @@ impl<D: Disk> Fjall<D> {
         };
         // It panics at some torn journals.
         let opened = catch_unwind(AssertUnwindSafe(open));
-        let damaged = "the journal is damaged and fjall cannot read it: put a copy back, or move the folder away and start without it";
+        let damaged = "the fjall journal is damaged: restore a backup, or move the directory away to start with an empty store";
         let database = opened
             .map_err(|_panic| StoreError::Io(io::Error::new(io::ErrorKind::InvalidData, damaged)))?
             .map_err(failed)?;

@@ -43,7 +43,7 @@ pub(crate) fn failed(settings: &Settings, source: StoreError) -> OpenError {
 
 /// A store that cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("the store at {} cannot be opened", path.display())]
+#[error("cannot open the store at {}", path.display())]
 pub struct OpenError {
     path: PathBuf,
     #[source]

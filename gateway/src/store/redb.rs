@@ -90,7 +90,7 @@ impl<M: Media> Redb<M> {
         // It is meant to answer `Corrupted`; some damage makes it panic.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.create_with_backend(file)));
         let database = match opened {
-            Err(_) => return Err(Opening::Damaged("the engine panicked".to_owned())),
+            Err(_) => return Err(Opening::Damaged("the storage engine panicked".to_owned())),
             Ok(Err(DatabaseError::Storage(StorageError::Corrupted(what)))) => {
                 return Err(Opening::Damaged(what));
             }
@@ -115,7 +115,7 @@ impl<M: Media> Redb<M> {
             rows = saved.rows,
             gaps = saved.gaps,
             aside = name,
-            "the store was damaged: a new one has the rows that could be read"
+            "store was damaged, copied the readable records to a new file"
         );
         Ok(database)
     }
@@ -152,7 +152,7 @@ impl<M: Media> Redb<M> {
             && now.duration_since(at) < RETRY_AFTER
         {
             return Err(StoreError::Io(io::Error::other(
-                "the store failed a moment ago",
+                "the store is unavailable after a recent error",
             )));
         }
         *failed_at = Some(now);
@@ -164,7 +164,7 @@ impl<M: Media> Redb<M> {
         *slot = Some(database);
         self.broken.store(false, Ordering::Release);
         drop(failed_at);
-        info!(code = "STO005", "the store's file was opened again");
+        info!(code = "STO005", "store file reopened");
         Ok(())
     }
 

@@ -90,7 +90,7 @@ pub(super) fn run<E: Engine>(engine: &Arc<E>, rules: &Rules, inbox: &Receiver<Re
         let results = ended.unwrap_or_else(|_| {
             engine.distrust();
             Err(StoreError::Io(std::io::Error::other(
-                "the store's engine panicked",
+                "the storage engine panicked",
             )))
         });
         health.note(&results);
@@ -296,7 +296,7 @@ impl Health {
             Err(failure) => {
                 if !self.failing {
                     let source = std::error::Error::source(failure).map(ToString::to_string);
-                    error!(code = "STO001", err = %failure, source, "the store cannot write");
+                    error!(code = "STO001", err = %failure, source, "failed to write to the store");
                 }
                 self.failing = true;
                 return;
@@ -304,7 +304,7 @@ impl Health {
         };
         if self.failing {
             self.failing = false;
-            info!(code = "STO002", "the store writes again");
+            info!(code = "STO002", "store writes recovered");
         }
         let now = Instant::now();
         let quiet = |told: Instant| now.duration_since(told) < REFUSALS_TOLD_EVERY;
@@ -312,7 +312,7 @@ impl Health {
             && !self.refusal_told.is_some_and(quiet)
         {
             self.refusal_told = Some(now);
-            warn!(code = "STO003", reason = %refused, "the store refuses what makes it larger");
+            warn!(code = "STO003", reason = %refused, "store is full, rejecting new data");
         }
     }
 }

@@ -21,14 +21,14 @@ pub(super) fn raise_open_files(config: &Config) {
         limit.current = limit.maximum;
         let raised = rustix::process::setrlimit(rustix::process::Resource::Nofile, limit);
         if let Err(error) = raised {
-            warn!(code = "LIF007", err = %error, "the limit of open files stays as it is");
+            warn!(code = "LIF007", err = %error, "failed to raise the open file limit");
         }
     }
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if let Some(limit) = limit.filter(|limit| *limit < wanted) {
         warn!(
             code = "LIF008",
-            limit, wanted, "fewer open files than max_sessions may need"
+            limit, wanted, "open file limit is too low for max_sessions"
         );
     }
 }
@@ -43,7 +43,7 @@ pub(super) struct DataDir {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DataDirError {
     /// Another process has it.
-    #[error("{} is locked by another process: a weida-gateway runs with this `gateway.data_dir`", path.display())]
+    #[error("{} is locked by another process: another weida-gateway is using this `gateway.data_dir`", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,

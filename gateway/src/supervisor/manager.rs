@@ -41,7 +41,7 @@ impl Manager {
     fn at(name: &OsStr, watches: bool) -> Self {
         let connected = connect(name);
         if let Err(error) = &connected {
-            warn!(code = "LIF030", err = %error, socket = ?name, "the service manager hears nothing of us");
+            warn!(code = "LIF030", err = %error, socket = ?name, "cannot notify the service manager");
         }
         Self {
             socket: connected.ok(),
@@ -54,7 +54,7 @@ impl Manager {
     pub(super) fn started(&self, is_ready: bool, status: &str) {
         match is_ready {
             true => self.ready(status),
-            false => self.tell("STATUS=started, and not ready yet"),
+            false => self.tell("STATUS=started, not ready yet"),
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
         // A broker that is required and away: the manager waits, and hears once when it is there.
         let status = || "all well".to_owned();
         manager.started(false, "");
-        assert_eq!(heard(), "STATUS=started, and not ready yet");
+        assert_eq!(heard(), "STATUS=started, not ready yet");
         manager.look(false, status);
         assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=30000000");
         manager.look(true, status);

@@ -95,14 +95,14 @@ fn squeeze(squeezed: &mut Vec<(Arc<Room>, Squeezed)>, routes: &[Arc<RouteHandle>
 
 fn tell(level: Level, used: u64, limits: MemoryLimits) {
     match level {
-        Level::None => info!(code = "MEM001", used, "memory is no longer short"),
+        Level::None => info!(code = "MEM001", used, "memory pressure cleared"),
         Level::High | Level::Full => warn!(
             code = "MEM001",
             used,
             high = limits.high,
             max = limits.max,
             level = level as u8,
-            "memory is short"
+            "memory is low"
         ),
     }
 }

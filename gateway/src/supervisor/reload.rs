@@ -100,7 +100,7 @@ impl Running {
     /// Reads and prepares everything; touches nothing that runs.
     pub(super) async fn prepare(self, why: Why) -> Prepared {
         let Ok(alone) = Arc::clone(&self.preparing).try_acquire_owned() else {
-            let still = "the preparation before this one still waits for a file or folder that does not answer";
+            let still = "the previous reload is still blocked reading a file or directory";
             return Prepared::Rejected(vec![failed(still.to_owned())]);
         };
         let this = self.clone();
@@ -115,7 +115,7 @@ impl Running {
             Ok(Ok(prepared)) => prepared,
             Ok(Err(panicked)) => Prepared::Rejected(vec![failed(panicked.to_string())]),
             Err(_late) => Prepared::Rejected(vec![failed(format!(
-                "it was not ready within {} s: a file or folder does not answer",
+                "reload timed out after {} s reading a file or directory",
                 PATIENCE.as_secs()
             ))]),
         }
@@ -337,7 +337,7 @@ impl Running {
         if why == Why::Asked {
             let status = match &told {
                 Reloaded::Rejected { .. } => {
-                    "the newest configuration is rejected, the one before in force".to_owned()
+                    "last reload rejected, previous configuration active".to_owned()
                 }
                 _ => status(&self.state),
             };
@@ -350,10 +350,7 @@ impl Running {
         let reloads = self.state.reloads();
         match ended {
             Ended::Applied(changes) if why == Why::Files => {
-                info!(
-                    code = "LIF023",
-                    "certificates and password files are read again"
-                );
+                info!(code = "LIF023", "certificates and password files reloaded");
                 Reloaded::Applied {
                     generation: reloads.generation(),
                     changes,
@@ -368,7 +365,7 @@ impl Running {
                     generation,
                     changes = changes.len(),
                     ?keys,
-                    "another configuration is in force"
+                    "configuration reloaded"
                 );
                 Reloaded::Applied {
                     generation,
@@ -379,10 +376,7 @@ impl Running {
                 let generation = reloads.generation();
                 if why == Why::Asked {
                     reloads.unchanged();
-                    info!(
-                        code = "LIF021",
-                        generation, "the configuration says nothing new"
-                    );
+                    info!(code = "LIF021", generation, "configuration unchanged");
                 }
                 Reloaded::Unchanged { generation }
             }
@@ -397,7 +391,7 @@ impl Running {
                         finding = finding.code,
                         at = %format_args!("{}:{}", finding.file, finding.line),
                         path = %finding.path,
-                        "not reloaded, nothing changes: {}",
+                        "reload rejected: {}",
                         finding.message
                     );
                 }
@@ -414,7 +408,7 @@ impl Running {
 pub(super) fn status(state: &State) -> String {
     let (routes, listeners) = (state.routes().len(), state.bound().len());
     let generation = state.reloads().generation();
-    format!("{routes} routes at {listeners} listeners, configuration {generation}")
+    format!("{routes} routes, {listeners} listeners, configuration {generation}")
 }
 
 /// What stands in files that the configuration only names.
@@ -482,11 +476,11 @@ fn at(config: &Config, path: &str, message: String) -> Finding {
         .iter()
         .find(|it| it.path == path || it.path.starts_with(&below));
     let origin = found.map_or("", |it| &it.origin);
-    let help = "mend it and reload again; until then the old configuration is in force";
+    let help = "fix this and reload again; the previous configuration remains active";
     Finding::at(CANNOT, origin, path, message, help.to_owned())
 }
 
 fn failed(message: String) -> Finding {
-    let help = "look at the log before this, and reload again";
+    let help = "check the preceding log lines, then reload again";
     Finding::at(CANNOT, "", "", message, help.to_owned())
 }

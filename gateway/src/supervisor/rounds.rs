@@ -109,18 +109,18 @@ pub(super) async fn serve(
                     again.get_or_insert_default();
                 }
                 Asked::End(signal) => {
-                    info!(code = "LIF006", signal, "told to stop");
+                    info!(code = "LIF006", signal, "shutdown requested");
                     return Told::default();
                 }
                 Asked::Quit => {
-                    info!(code = "LIF006", signal = "SIGQUIT", "told to stop");
+                    info!(code = "LIF006", signal = "SIGQUIT", "shutdown requested");
                     return Told { quit: true, ..Told::default() };
                 }
             },
             order = next(&mut orders) => match order {
                 Order::Reload(asker) => again.get_or_insert_default().push(asker),
                 Order::Drain { within } => {
-                    info!(code = "LIF006", signal = "drain", "told to stop");
+                    info!(code = "LIF006", signal = "drain", "shutdown requested");
                     return Told { within, ..Told::default() };
                 }
             },
@@ -158,7 +158,7 @@ pub(super) async fn serve(
                 logging::tick(now);
                 watch.look(&running.state, now);
                 if let Some(broker) = state.unreached().filter(|_| now >= begun + STRICT_START) {
-                    error!(code = "LIF013", broker = &*broker.name, err = broker.reason, "not reached at the start");
+                    error!(code = "LIF013", broker = &*broker.name, err = broker.reason, "broker unreachable at startup");
                     failed.cancel();
                 }
             }
@@ -187,7 +187,7 @@ async fn ready(reloading: &mut Option<Reloading>) -> Prepared {
 /// process starts it anew. Says how long that drain may take.
 pub(super) fn lost(ended: &Result<(), JoinError>, failed: &CancellationToken) -> Option<Duration> {
     let error = ended.as_ref().err().filter(|it| it.is_panic())?;
-    error!(code = "LIF011", %error, "a task of the process panicked");
+    error!(code = "LIF011", %error, "task panicked");
     failed.cancel();
     Some(AFTER_PANIC)
 }

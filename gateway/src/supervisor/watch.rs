@@ -83,7 +83,7 @@ impl Watch {
                     route = %route.id(),
                     copies,
                     total = ?causes,
-                    "copies are dropped: a fan-out never waits for a slow subscriber"
+                    "dropped messages for slow weida subscribers"
                 );
             }
         }
@@ -95,7 +95,7 @@ impl Watch {
             for (site, lines) in sites {
                 warn!(
                     code = "LOG001",
-                    site, lines, "log lines are left out: they repeat too fast"
+                    site, lines, "repeated log lines suppressed"
                 );
             }
         }
@@ -107,7 +107,7 @@ impl Watch {
                     code = "RTE003",
                     route = %route.id(),
                     reports,
-                    "reports are lost: too many weida pushers order them and take none"
+                    "delivery reports dropped: weida pushers are not reading them"
                 );
             }
         }
@@ -117,9 +117,7 @@ impl Watch {
             if let Some(copies) = told.news(count, now) {
                 warn!(
                     code = "MQT003",
-                    listener,
-                    copies,
-                    "copies are dropped: a client does not read as fast as it is sent to"
+                    listener, copies, "dropped messages for a slow MQTT client"
                 );
             }
         }
@@ -128,9 +126,7 @@ impl Watch {
             if let Some(copies) = told.news(count, now) {
                 warn!(
                     code = "ZMQ002",
-                    listener,
-                    copies,
-                    "copies are dropped: a subscriber does not read as fast as it is sent to"
+                    listener, copies, "dropped messages for a slow ZeroMQ subscriber"
                 );
             }
         }
@@ -140,9 +136,7 @@ impl Watch {
             if let Some(messages) = told.news(count, now) {
                 warn!(
                     code = "MQT002",
-                    listener,
-                    messages,
-                    "nobody took what clients published: no route and no client wants these topics, or nobody subscribes at the weida path they go to"
+                    listener, messages, "published messages matched no route or subscriber"
                 );
             }
         }
@@ -154,7 +148,7 @@ impl Watch {
                     code = "WEI005",
                     listener = &**name,
                     connections,
-                    "handshakes failed: a peer that proves no key, one that identity.trust does not name, or no weida at all"
+                    "handshakes failed: the peer has no key, is not in identity.trust, or is not a weida client"
                 );
             }
             if let Some(connections) = capped.news(stats.refused_at_a_cap, now) {
@@ -162,7 +156,7 @@ impl Watch {
                     code = "WEI006",
                     listener = &**name,
                     connections,
-                    "connections refused: as many as may be are there"
+                    "connections refused: connection limit reached"
                 );
             }
         }

@@ -37,17 +37,17 @@ type Cause = Box<dyn std::error::Error + Send + Sync>;
 /// Why a collector took nothing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExportError {
-    #[error("no connection")]
+    #[error("connection failed")]
     Dial(#[source] Cause),
-    #[error("the request broke off")]
+    #[error("the request was interrupted")]
     Broken(#[source] Cause),
-    #[error("no answer within {EXPORT_TIMEOUT:?}")]
+    #[error("no response within {EXPORT_TIMEOUT:?}")]
     Silent,
-    #[error("it answers {0}")]
+    #[error("the collector returned HTTP {0}")]
     Http(StatusCode),
-    #[error("it answers with the gRPC status {0}")]
+    #[error("the collector returned gRPC status {0}")]
     Grpc(u8),
-    #[error("it does not speak gRPC")]
+    #[error("the response is not gRPC")]
     NoGrpc,
 }
 

@@ -50,10 +50,10 @@ impl Tracer {
             match (std::mem::replace(&mut fails, answer.is_err()), answer) {
                 (false, Err(error)) => {
                     let err = logging::line(&error);
-                    warn!(code = "TRC001", %endpoint, err, "spans are dropped: the collector takes none");
+                    warn!(code = "TRC001", %endpoint, err, "span export failed, dropping spans");
                 }
                 (true, Ok(_)) => {
-                    info!(code = "TRC002", %endpoint, "the collector takes spans again")
+                    info!(code = "TRC002", %endpoint, "span export recovered")
                 }
                 _ => {}
             }

@@ -148,13 +148,16 @@ async fn gateway_rule_6_each_end_has_its_own_reach() {
     gate.fabric.reach(
         &id,
         Direction::Egress,
-        Reach::Away("the destination is away"),
+        Reach::Away("the destination is disconnected"),
     );
     let sent = sending(&gate, "archive", "plant.7.temp");
     eventually("it waits", || route.parts().ledger.snapshot().queued == 1).await;
     assert_eq!(
         state(),
-        (RouteState::Retrying, Some("the destination is away"))
+        (
+            RouteState::Retrying,
+            Some("the destination is disconnected")
+        )
     );
     assert!(sink.deliveries.try_next().is_none());
     gate.fabric.reach(&id, Direction::Egress, Reach::Here);

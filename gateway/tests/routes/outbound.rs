@@ -217,7 +217,7 @@ async fn gateway_rule_6_a_silent_destination_is_seen() {
     eventually("the silence is seen", || {
         let (state, reason) = route.state(tokio::time::Instant::now());
         state == weida_bridge::metrics::RouteState::Retrying
-            && reason == Some("the destination does not answer within attempt_timeout")
+            && reason == Some("the destination did not respond within attempt_timeout")
     })
     .await;
 }

@@ -212,7 +212,10 @@ async fn gateway_rule_6_a_publisher_that_is_away_shows_in_the_state() {
     eventually("it is reached", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
     within("the end", peer.runtime.shutdown()).await;
-    let away = (RouteState::Retrying, Some("the weida publisher is away"));
+    let away = (
+        RouteState::Retrying,
+        Some("the weida publisher is disconnected"),
+    );
     eventually("it is away", || state() == away).await;
     let again = Peer {
         identity,

@@ -13,24 +13,24 @@ use crate::admin::paging::{Asked, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::state::{BrokerView, LastError, State};
 
-/// One broker, now.
+/// Status of a broker connection.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct BrokerInfo {
     name: String,
     protocol: String,
-    /// Of the open connection.
+    /// Protocol version of the current connection.
     version: Option<String>,
     /// `connecting`, `running`, `broken`.
     state: String,
-    /// Why it is not running.
+    /// Why the broker is not connected.
     reason: Option<String>,
-    /// Why it was last away.
+    /// Most recent connection error.
     last_error: Option<LastError>,
-    /// Since when it is as it is.
+    /// Seconds since the last state change.
     for_seconds: u64,
-    /// Connections so far.
+    /// Number of connections established since startup.
     connects: u64,
-    /// Messages that it has not answered for.
+    /// Messages sent to the broker and not yet acknowledged.
     in_flight: u64,
     rtt_seconds: Option<f64>,
 }
@@ -61,7 +61,7 @@ fn all(state: &State) -> Vec<BrokerInfo> {
         .collect()
 }
 
-/// Every broker that is dialled.
+/// Lists the brokers.
 #[utoipa::path(get, path = "/api/v1/brokers", tag = "brokers", params(Paging),
     responses((status = 200, body = Page<BrokerInfo>)))]
 pub(in crate::admin) async fn list(
@@ -71,9 +71,9 @@ pub(in crate::admin) async fn list(
     Json(paging.page(all(&state), |it| it.name.clone()))
 }
 
-/// One broker.
+/// Returns the status of a broker.
 #[utoipa::path(get, path = "/api/v1/brokers/{name}", tag = "brokers",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "broker name")),
     responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn one(
     Shared(state): Shared<Arc<State>>,
@@ -85,9 +85,9 @@ pub(in crate::admin) async fn one(
         .ok_or_else(|| Problem::unknown("broker", &name))
 }
 
-/// Drops the connection and dials anew. What the broker had not answered is sent again.
+/// Closes the broker connection and reconnects. Unacknowledged messages are resent.
 #[utoipa::path(post, path = "/api/v1/brokers/{name}:reconnect", tag = "brokers",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "broker name")),
     responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn act(
     state: Shared<Arc<State>>,
@@ -95,7 +95,7 @@ pub(in crate::admin) async fn act(
     Path(word): Path<String>,
 ) -> Result<Json<BrokerInfo>, Problem> {
     let Some(name) = word.strip_suffix(":reconnect") else {
-        return Err(Problem::malformed("say what to do: `:reconnect`"));
+        return Err(Problem::malformed("missing action: append `:reconnect`"));
     };
     if !state.0.reconnect(name) {
         return Err(Problem::unknown("broker", name));

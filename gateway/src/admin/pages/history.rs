@@ -10,30 +10,30 @@ use utoipa::ToSchema;
 use crate::admin::paging::Asked;
 use crate::state::{Past, State, Track};
 
-/// Which part of the past.
+/// Time range of the history.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Which {
-    /// `day`: 24 hours by minutes; otherwise a quarter of an hour by seconds.
+    /// `day` for 24 hours at one point per minute. Default: 15 minutes at one point per second.
     past: Option<String>,
 }
 
-/// The past of every route.
+/// Traffic history of all routes.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct History {
-    /// Between two points.
+    /// Seconds between two points.
     step_seconds: u64,
     routes: Vec<RouteHistory>,
 }
 
-/// The past of one route.
+/// Traffic history of one route.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteHistory {
     route: String,
     track: Track,
 }
 
-/// What every route moved and lost until now.
+/// Returns the recent message rates and drops of each route.
 #[utoipa::path(get, path = "/api/v1/history", tag = "watching", params(Which),
     responses((status = 200, body = History)))]
 pub(in crate::admin) async fn history(

@@ -21,35 +21,35 @@ use crate::kept::{Letter, Letters};
 use crate::route::RouteHandle;
 use crate::state::State;
 
-/// One dead letter.
+/// A dead letter.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct DeadLetterView {
-    /// The name of its route, a dot, and its number there.
+    /// ID in the form `ROUTE.NUMBER`.
     id: String,
-    /// Its route.
+    /// Route name.
     route: String,
-    /// Why nobody took it, as in `route_dead_lettered_total`.
+    /// Why the message was dead-lettered: the `cause` label of `route_dead_lettered_total`.
     cause: String,
-    /// What the last attempt ended with.
+    /// Error of the last delivery attempt.
     error: String,
-    /// Attempts that were made.
+    /// Number of delivery attempts.
     attempts: u32,
-    /// When it was given up, in milliseconds since 1970.
+    /// When the message was dead-lettered, in milliseconds since the Unix epoch.
     dead_at_ms: u64,
-    /// When it entered the gateway, in milliseconds since 1970.
+    /// When the gateway received the message, in milliseconds since the Unix epoch.
     received_at_ms: u64,
-    /// Its topic, as weida spells it.
+    /// Topic, in weida syntax.
     topic: String,
-    /// Its content type.
+    /// Content type.
     content_type: Option<String>,
-    /// Its headers, in their order.
+    /// Headers, in their original order.
     meta: Vec<[String; 2]>,
-    /// How long its payload is.
+    /// Payload size in bytes.
     payload_bytes: usize,
-    /// The payload, where it was asked for and is text.
+    /// The payload, if requested and valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
-    /// The payload in hexadecimal digits, where it was asked for and is no text.
+    /// The payload in hexadecimal, if requested and not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_hex: Option<String>,
 }
@@ -99,13 +99,13 @@ impl DeadLetterView {
     }
 }
 
-/// Which dead letters, and how much of them.
+/// Dead letter query parameters.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Which {
-    /// Only those of this route.
+    /// Restricts the request to this route.
     route: Option<String>,
-    /// `1`: with their payloads, for the role `operate`.
+    /// Set to `1` to include payloads. Requires the role `operate`.
     payload: Option<String>,
 }
 
@@ -117,31 +117,31 @@ impl Which {
             return Err(Problem::new(
                 status,
                 code,
-                "payloads need the role `operate`",
+                "reading payloads requires the role `operate`",
             ));
         }
         Ok(wanted)
     }
 }
 
-/// What was begun.
+/// Result of a replay or discard request.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Done {
-    /// Messages that it concerns.
+    /// Number of messages affected.
     pub(super) messages: usize,
 }
 
-/// How far back a replay goes.
+/// Time range of a replay.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Since {
-    /// A time, as `5m`.
+    /// How far back to replay, for example `5m`.
     since: Option<String>,
 }
 
-/// Sends what a route delivered lately again, as far as `store.replay_window` keeps it.
+/// Resends recently delivered messages that are still within `store.replay_window`.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:replay", tag = "routes",
-    params(("name" = String, Path, description = "its name"), Since),
+    params(("name" = String, Path, description = "route name"), Since),
     responses((status = 200, body = Done),
         (status = 400, body = Problem, content_type = "application/problem+json"),
         (status = 404, body = Problem, content_type = "application/problem+json")))]
@@ -153,10 +153,12 @@ pub(in crate::admin) async fn replay_route(
 ) -> Result<Json<Done>, Problem> {
     let time = since.since.as_deref().map(humantime::parse_duration);
     let Some(Ok(time)) = time else {
-        return Err(Problem::malformed("say since when: `?since=5m`"));
+        return Err(Problem::malformed(
+            "missing or invalid `since`: use a duration such as `?since=5m`",
+        ));
     };
     let messages = route.parts().kept.replay_since(time).await;
-    info!(code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller, "delivered messages");
+    info!(code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller, "operator replayed delivered messages");
     let more = json!({ "route": route.id().as_str(), "messages": messages });
     caller.note(state, "route-replay", more);
     Ok(Json(Done { messages }))
@@ -164,12 +166,12 @@ pub(in crate::admin) async fn replay_route(
 
 fn unreadable(error: &StoreError) -> Problem {
     let (status, code) = (StatusCode::SERVICE_UNAVAILABLE, "store");
-    Problem::new(status, code, "the store does not answer").with(error.to_string())
+    Problem::new(status, code, "store unavailable").with(error.to_string())
 }
 
 fn letters(route: &RouteHandle) -> Result<&Arc<Letters>, Problem> {
     let letters = route.parts().kept.letters.as_ref();
-    letters.ok_or_else(|| Problem::unknown("route with dead letters", route.id().as_str()))
+    letters.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.id().as_str()))
 }
 
 /// The route and number of an id.
@@ -179,7 +181,7 @@ fn parse(id: &str) -> Result<(&str, u64), Problem> {
     parts.ok_or_else(|| Problem::unknown("dead letter", id))
 }
 
-/// Dead letters, oldest first, route by route.
+/// Lists dead letters by route, oldest first.
 #[utoipa::path(get, path = "/api/v1/deadletters", tag = "deadletters", params(Paging, Which),
     responses((status = 200, body = Page<DeadLetterView>),
         (status = 403, body = Problem, content_type = "application/problem+json"),
@@ -225,9 +227,9 @@ pub(in crate::admin) async fn list(
     Ok(Json(Page { items, cursor }))
 }
 
-/// One dead letter.
+/// Returns a dead letter.
 #[utoipa::path(get, path = "/api/v1/deadletters/{id}", tag = "deadletters",
-    params(("id" = String, Path, description = "its id"), Which),
+    params(("id" = String, Path, description = "dead letter ID"), Which),
     responses((status = 200, body = DeadLetterView),
         (status = 403, body = Problem, content_type = "application/problem+json"),
         (status = 404, body = Problem, content_type = "application/problem+json"),
@@ -247,9 +249,9 @@ pub(in crate::admin) async fn one(
     Ok(Json(DeadLetterView::new(&route, letter, with_payload)))
 }
 
-/// Removes one dead letter for good.
+/// Permanently deletes a dead letter.
 #[utoipa::path(delete, path = "/api/v1/deadletters/{id}", tag = "deadletters",
-    params(("id" = String, Path, description = "its id")),
+    params(("id" = String, Path, description = "dead letter ID")),
     responses((status = 200, body = Done),
         (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn discard(
@@ -260,9 +262,9 @@ pub(in crate::admin) async fn discard(
     act_on_one(&state, &caller, &id, "discard").await
 }
 
-/// Sends one dead letter on its way again.
+/// Resends a dead letter.
 #[utoipa::path(post, path = "/api/v1/deadletters/{id}:replay", tag = "deadletters",
-    params(("id" = String, Path, description = "its id")),
+    params(("id" = String, Path, description = "dead letter ID")),
     responses((status = 200, body = Done),
         (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn act(
@@ -272,7 +274,7 @@ pub(in crate::admin) async fn act(
 ) -> Result<Json<Done>, Problem> {
     let Some((id, action)) = word.rsplit_once(':') else {
         return Err(Problem::malformed(
-            "say what to do: `:replay` or `:discard`",
+            "missing action: append `:replay` or `:discard`",
         ));
     };
     act_on_one(&state, &caller, id, action).await
@@ -293,7 +295,8 @@ async fn act_on_one(
     }
 }
 
-/// Sends all dead letters of a route on their way again. A route that stands still at a message tries that one again too.
+/// Resends all dead letters of a route. A route that stopped at an undeliverable message also
+/// retries it.
 #[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters", params(Which),
     responses((status = 200, body = Done),
         (status = 400, body = Problem, content_type = "application/problem+json"),
@@ -306,7 +309,7 @@ pub(in crate::admin) async fn replay_all(
     act_on_all(&state, &caller, &which, "replay").await
 }
 
-/// Removes all dead letters of a route for good.
+/// Permanently deletes all dead letters of a route.
 #[utoipa::path(post, path = "/api/v1/deadletters:discard", tag = "deadletters", params(Which),
     responses((status = 200, body = Done),
         (status = 400, body = Problem, content_type = "application/problem+json"),
@@ -326,7 +329,7 @@ async fn act_on_all(
     action: &str,
 ) -> Result<Json<Done>, Problem> {
     let Some(name) = &which.route else {
-        return Err(Problem::malformed("say which route: `?route=NAME`"));
+        return Err(Problem::malformed("missing route: add `?route=NAME`"));
     };
     let route = find(state, name)?;
     let letters = route.parts().kept.letters.as_ref();
@@ -354,9 +357,9 @@ async fn act_on(
             let letters = letters(route)?;
             letters.discard_all(numbers).await
         }
-        other => return Err(Problem::unknown("action of a dead letter", other)),
+        other => return Err(Problem::unknown("dead letter action", other)),
     };
-    info!(code = "ADM005", route = %route.id(), action, messages, by = %caller, "dead letters");
+    info!(code = "ADM005", route = %route.id(), action, messages, by = %caller, "operator replayed or discarded dead letters");
     let what = format!("deadletter-{action}");
     let more = json!({ "route": route.id().as_str(), "messages": messages });
     caller.note(state, &what, more);

@@ -15,7 +15,7 @@ use crate::admin::problem::Problem;
 use crate::metrics::Page as Series;
 use crate::state::{Bound, State, Value};
 
-/// Where a listener is reached.
+/// Bound address of a listener.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct BoundView {
     pub(crate) name: String,
@@ -33,19 +33,19 @@ impl BoundView {
     }
 }
 
-/// One listener, now.
+/// Status of a listener.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct ListenerView {
     name: String,
     protocol: String,
     address: String,
-    /// Who is there now.
+    /// Number of current sessions.
     sessions: u64,
-    /// Connections since the start.
+    /// Connections accepted since startup.
     accepted: u64,
-    /// What was refused, as `op/cause`.
+    /// Rejected operations, keyed by `op/cause`.
     refused: BTreeMap<String, u64>,
-    /// When its certificate ends, in seconds since 1970.
+    /// Certificate expiry, in seconds since the Unix epoch.
     certificate_ends: Option<u64>,
 }
 
@@ -106,7 +106,7 @@ fn whole(value: &Value) -> u64 {
     }
 }
 
-/// Every listener.
+/// Lists the listeners.
 #[utoipa::path(get, path = "/api/v1/listeners", tag = "listeners", params(Paging),
     responses((status = 200, body = Page<ListenerView>)))]
 pub(in crate::admin) async fn list(
@@ -116,9 +116,9 @@ pub(in crate::admin) async fn list(
     Json(paging.page(all(&state), |it| it.name.clone()))
 }
 
-/// One listener.
+/// Returns the status of a listener.
 #[utoipa::path(get, path = "/api/v1/listeners/{name}", tag = "listeners",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "listener name")),
     responses((status = 200, body = ListenerView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn one(
     Shared(state): Shared<Arc<State>>,

@@ -12,24 +12,25 @@ use weida::LiveConnection;
 use crate::admin::paging::{Asked, Page, Paging};
 use crate::state::State;
 
-/// One weida peer with all of its connections.
+/// A weida peer, summed over its connections.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub(crate) struct PeerInfo {
-    /// `sha256:...` of its key, or its local principal; `anonymous` stands for everybody who proved nothing.
+    /// Key fingerprint (`sha256:...`) or local principal. All unauthenticated peers share the entry
+    /// `anonymous`.
     peer: String,
-    /// Connections that this gateway dialled.
+    /// Outgoing connections.
     dialled: u64,
-    /// Connections that came in.
+    /// Incoming connections.
     accepted: u64,
-    /// Filters that it holds here.
+    /// Number of the peer's subscriptions.
     subscriptions: u64,
     bytes_sent: u64,
     bytes_received: u64,
-    /// Packets of ours that were lost.
+    /// Packets sent to the peer that were lost.
     lost_packets: u64,
-    /// Of its fastest connection; none on a local transport.
+    /// Lowest round-trip time among the peer's connections. Absent for local transports.
     rtt_seconds: Option<f64>,
-    /// Age of its oldest connection.
+    /// Age of the peer's oldest connection.
     for_seconds: u64,
 }
 
@@ -51,7 +52,7 @@ impl PeerInfo {
     }
 }
 
-/// Weida peers that are connected.
+/// Lists the connected weida peers.
 #[utoipa::path(get, path = "/api/v1/peers", tag = "peers", params(Paging),
     responses((status = 200, body = Page<PeerInfo>)))]
 pub(in crate::admin) async fn list(

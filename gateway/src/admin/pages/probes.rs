@@ -11,10 +11,10 @@ use utoipa::ToSchema;
 
 use crate::state::State;
 
-/// 200 while the main loop comes round; never depends on anybody else.
+/// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
 #[utoipa::path(get, path = "/livez", tag = "probes", responses(
-    (status = 200, description = "the main loop comes round", body = String, content_type = "text/plain"),
-    (status = 503, description = "it did not for 5 s", body = String, content_type = "text/plain"),
+    (status = 200, description = "the main loop is responsive", body = String, content_type = "text/plain"),
+    (status = 503, description = "the main loop has been unresponsive for 5 s", body = String, content_type = "text/plain"),
 ))]
 pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<State>>) -> Response {
     if state.is_alive() {
@@ -22,28 +22,28 @@ pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<State>>) -> Respon
     } else {
         (
             StatusCode::SERVICE_UNAVAILABLE,
-            "the main loop did not come round for 5 s\n",
+            "the main loop has been unresponsive for 5 s\n",
         )
             .into_response()
     }
 }
 
-/// Whether new work may be sent here.
+/// Result of the readiness checks.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Readiness {
-    /// It may.
+    /// Whether the gateway is ready for traffic.
     ready: bool,
-    /// Why not.
+    /// Why the gateway is not ready.
     reasons: Vec<String>,
-    /// Every check with `ok` or its reason; with `?verbose` only.
+    /// Each check with `ok` or the reason it failed. Only with `?verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<BTreeMap<String, String>>,
 }
 
-/// 200 when everything of `gateway.md` 7.2 holds, else 503 with the reasons. Who has no token may read this: it says nothing
-/// about what moves here.
+/// Readiness probe. Returns 200 if the gateway is ready for traffic, otherwise 503 with the
+/// reasons. Requires no token.
 #[utoipa::path(get, path = "/readyz", tag = "probes",
-    params(("verbose" = Option<String>, Query, description = "shows every check")),
+    params(("verbose" = Option<String>, Query, description = "include the result of every check")),
     responses(
         (status = 200, description = "ready", body = Readiness),
         (status = 503, description = "not ready", body = Readiness),
@@ -76,9 +76,9 @@ pub(in crate::admin) async fn readyz(
     (code, axum::Json(body)).into_response()
 }
 
-/// OpenMetrics text.
+/// Returns all metrics in the OpenMetrics text format.
 #[utoipa::path(get, path = "/metrics", tag = "probes", responses(
-    (status = 200, description = "every series", body = String, content_type = "application/openmetrics-text"),
+    (status = 200, description = "all metrics", body = String, content_type = "application/openmetrics-text"),
 ))]
 pub(in crate::admin) async fn metrics(Shared(state): Shared<Arc<State>>) -> Response {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

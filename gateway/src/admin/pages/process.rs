@@ -30,31 +30,31 @@ static CHECKS: Semaphore = Semaphore::const_new(4);
 /// Longest life of a log filter, and its usual one.
 const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_mins(10));
 
-/// The whole process on one page.
+/// Status of the gateway.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// Version of this page.
+    /// Schema version of this response.
     schema: u32,
-    /// `starting`, `ready`, `unready` (`/readyz` says why), `draining`.
+    /// `starting`, `ready`, `unready` (see `/readyz` for the reason) or `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
-    /// Version of the program.
+    /// Gateway version.
     version: String,
-    /// Who it is on the weida side.
+    /// Fingerprint of the gateway's weida key.
     fingerprint: String,
-    /// Which configuration is in force, counted from 1.
+    /// Generation of the active configuration, starting at 1.
     generation: u64,
-    /// Equal for equal configurations.
+    /// Hash of the active configuration.
     config_hash: String,
     uptime_seconds: u64,
-    /// What is wrong now.
+    /// Active alarms.
     alarms: Vec<Alarm>,
-    /// The last 100, newest first.
+    /// The last 100 alarms, newest first.
     recent_alarms: Vec<RaisedAlarm>,
-    /// Memory in use, where the system tells.
+    /// Memory in use, if the operating system reports it.
     memory_bytes: Option<u64>,
-    /// 0; 1 above `memory_high`; 2 above `memory_max`.
+    /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
     memory_pressure: u8,
     listeners: Vec<BoundView>,
     brokers: Vec<BrokerInfo>,
@@ -101,24 +101,24 @@ impl Status {
     }
 }
 
-/// The whole process on one page.
+/// Returns the status of the gateway, its listeners, brokers and routes.
 #[utoipa::path(get, path = "/api/v1/status", tag = "process", responses((status = 200, body = Status)))]
 pub(in crate::admin) async fn status(Shared(state): Shared<Arc<State>>) -> Json<Status> {
     Json(Status::of(&state))
 }
 
-/// The configuration in force.
+/// The active configuration.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ConfigView {
     generation: u64,
     hash: String,
-    /// Every value that was written, secrets left out.
+    /// Explicitly set values, without secrets.
     settings: Vec<Setting>,
-    /// What holds where nothing was written; a default that follows from other keys is not among them.
+    /// Defaults of the keys that are not set, except those derived from other keys.
     defaults: Vec<DefaultKey>,
 }
 
-/// What was written, and where.
+/// Returns the active configuration and the origin of each value.
 #[utoipa::path(get, path = "/api/v1/config", tag = "process", responses((status = 200, body = ConfigView)))]
 pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<ConfigView> {
     let loaded = state.reloads().loaded();
@@ -130,21 +130,21 @@ pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<
     })
 }
 
-/// What would be said of another configuration.
+/// Result of validating a configuration.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Checked {
-    /// It could be put into force, as far as can be told without doing it.
+    /// Whether the configuration is valid.
     good: bool,
     findings: Vec<Finding>,
-    /// What it says differently.
+    /// Differences from the active configuration.
     changes: Vec<Change>,
-    /// Those changes that only a restart makes.
+    /// Changes that require a restart.
     restart: Vec<Finding>,
 }
 
-/// Checks a document in the place of the configuration file: as `check` does, beside the files that lie there.
+/// Validates the request body as if it replaced the configuration file, without applying it.
 #[utoipa::path(post, path = "/api/v1/config:check", tag = "process",
-    request_body(content = String, content_type = "application/toml", description = "the document"),
+    request_body(content = String, content_type = "application/toml", description = "the configuration, as TOML"),
     responses((status = 200, body = Checked),
         (status = 400, body = Problem, content_type = "application/problem+json"),
         (status = 503, body = Problem, content_type = "application/problem+json")))]
@@ -153,11 +153,13 @@ pub(in crate::admin) async fn check(
     document: Bytes,
 ) -> Result<Json<Checked>, Problem> {
     let text = String::from_utf8(document.to_vec());
-    let text = text.map_err(|_| Problem::malformed("the document is not UTF-8"))?;
+    let text = text.map_err(|_| Problem::malformed("the request body is not valid UTF-8"))?;
     let loaded = state.reloads().loaded();
     let input = loaded.input.clone();
     let Ok(place) = CHECKS.try_acquire() else {
-        return Err(busy("other documents are being checked"));
+        return Err(busy(
+            "too many configuration checks are in progress; try again later",
+        ));
     };
     let checked = tokio::task::spawn_blocking(move || {
         // Until its thread has ended, also when nobody waits for it any more.
@@ -165,13 +167,15 @@ pub(in crate::admin) async fn check(
         load_text(&input, Some(text), crate::adapters::refused)
     });
     let Ok(checked) = tokio::time::timeout(RELOAD, checked).await else {
-        return Err(busy("a file or folder that it names does not answer"));
+        return Err(busy(
+            "timed out reading a file or directory that the configuration refers to",
+        ));
     };
     let checked = checked.map_err(|error| {
         Problem::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "internal",
-            "a fault of ours",
+            "internal error",
         )
         .with(error.to_string())
     })?;
@@ -197,17 +201,22 @@ pub(in crate::admin) async fn check(
 }
 
 fn busy(why: impl Into<String>) -> Problem {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "not now").with(why.into())
+    Problem::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "busy",
+        "temporarily unavailable",
+    )
+    .with(why.into())
 }
 
 fn not_taken(error: OrderError) -> Problem {
     busy(error.to_string())
 }
 
-/// Reads the configuration again, as SIGHUP does, and waits until it is in force.
+/// Reloads the configuration, like SIGHUP, and waits for the result.
 #[utoipa::path(post, path = "/api/v1/reload", tag = "process", responses(
     (status = 200, body = Reloaded),
-    (status = 409, description = "nothing has changed", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "the configuration was rejected; nothing changed", body = Problem, content_type = "application/problem+json"),
     (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn reload(
     Shared(state): Shared<Arc<State>>,
@@ -223,32 +232,34 @@ pub(in crate::admin) async fn reload(
     let answer = answer.ok().and_then(Result::ok);
     match answer {
         Some(Reloaded::Rejected { findings, .. }) => {
-            let title = "the configuration is rejected, and the old one in force";
+            let title = "configuration rejected; the previous one remains active";
             Err(Problem::new(StatusCode::CONFLICT, "rejected", title).errors(findings))
         }
         Some(done) => Ok(Json(done)),
-        None => Err(
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "not now")
-                .with("the reload goes on; its end will be in the log"),
-        ),
+        None => Err(Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "busy",
+            "temporarily unavailable",
+        )
+        .with("the reload is still in progress; see the log for the result")),
     }
 }
 
-/// How to drain.
+/// Drain options.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Drain {
-    /// As `8s`; the configuration's `drain_timeout` when it is left out.
+    /// Drain timeout, for example `8s`. Default: `gateway.drain_timeout`.
     timeout: Option<String>,
 }
 
-/// An order that is done now.
+/// Confirmation that a request was accepted.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Accepted {
     accepted: bool,
 }
 
-/// Drains the process, which ends then.
+/// Drains in-flight messages and shuts the gateway down.
 #[utoipa::path(post, path = "/api/v1/drain", tag = "process", request_body(content = Option<Drain>), responses(
     (status = 202, body = Accepted),
     (status = 400, body = Problem, content_type = "application/problem+json"),
@@ -277,28 +288,30 @@ fn time(text: &str) -> Result<Duration, Problem> {
     let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;
     match parsed <= LOG_TTL.0 {
         true => Ok(parsed),
-        false => Err(Problem::malformed(format!("{text:?} is longer than a day"))),
+        false => Err(Problem::malformed(format!(
+            "{text:?} exceeds the maximum of one day"
+        ))),
     }
 }
 
-/// What is logged for a while.
+/// A temporary log filter.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LogLevel {
-    /// A level, or a filter per target: `info,weida_mqtt=debug`.
+    /// A level or a per-target filter, for example `info,weida_mqtt=debug`.
     filter: String,
-    /// After which the configuration's level is back: `10m` when it is left out, a day at most.
+    /// Time until the configured filter is restored. Default: `10m`. Maximum: one day.
     ttl: Option<String>,
 }
 
-/// What is logged now.
+/// The active log filter.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct LogLevelSet {
     filter: String,
     ttl_seconds: u64,
 }
 
-/// Changes what is logged, for a while.
+/// Changes the log filter temporarily.
 #[utoipa::path(put, path = "/api/v1/loglevel", tag = "process", request_body = LogLevel, responses(
     (status = 200, body = LogLevelSet),
     (status = 400, body = Problem, content_type = "application/problem+json")))]
@@ -322,18 +335,18 @@ pub(in crate::admin) async fn log_level(
     }))
 }
 
-/// Who the process is on the weida side.
+/// The gateway's weida identity.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct IdentityView {
-    /// What stands in the addresses and trust lists of peers: the key in force, then the next one if one waits.
+    /// Fingerprint of the active key, followed by that of the next key if a rotation is pending.
     fingerprints: Vec<String>,
-    /// When the certificate in force ends.
+    /// Expiry of the active certificate.
     expires: Option<String>,
-    /// The next key is in force from the first start after this.
+    /// The gateway switches to the next key at its first start after this time.
     next_from: Option<String>,
 }
 
-/// Who the process is on the weida side.
+/// Returns the gateway's weida identity.
 #[utoipa::path(get, path = "/api/v1/identity", tag = "process", responses((status = 200, body = IdentityView)))]
 pub(in crate::admin) async fn identity(Shared(state): Shared<Arc<State>>) -> Json<IdentityView> {
     let (file, ends) = state.identity().cloned().unzip();

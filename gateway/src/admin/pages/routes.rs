@@ -20,74 +20,74 @@ use crate::admin::problem::Problem;
 use crate::route::RouteHandle;
 use crate::state::{LastError, State};
 
-/// One route, now.
+/// Status and counters of a route.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct RouteView {
-    /// Its name.
+    /// Route name.
     pub(crate) name: String,
-    /// `ingress`: into weida; `egress`: out of it; `across`: past it.
+    /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
     direction: String,
-    /// The weida side.
+    /// Messaging pattern of the route's weida end.
     pattern: String,
-    /// Whether a message may be lost or come twice.
+    /// Delivery guarantee.
     delivery: String,
-    /// The level at which a source is answered.
+    /// How far a message must get before it is acknowledged to the source.
     ack_on: String,
     /// `flowing`, `idle`, `blocked`, `retrying`, `paused`, `broken`.
     pub(crate) state: String,
-    /// Why it does nothing.
+    /// Why the route is not delivering.
     reason: Option<String>,
-    /// What last held it up, or cost it a message.
+    /// Most recent error that delayed or lost a message.
     last_error: Option<LastError>,
-    /// What it loses by configuration.
+    /// The losses that the route's configuration permits.
     loss: Vec<String>,
-    /// Messages that entered it.
+    /// Messages received from the source.
     received: u64,
-    /// Those that reached what the route asks for.
+    /// Messages delivered to the destination.
     delivered: u64,
-    /// Those that a condition left out.
+    /// Messages excluded by a `where` condition.
     filtered: u64,
-    /// Those that outlived themselves.
+    /// Messages that expired before delivery.
     expired: u64,
-    /// Those that were lost, by cause.
+    /// Messages dropped, by cause.
     dropped: BTreeMap<String, u64>,
-    /// Those that were set aside.
+    /// Messages dead-lettered.
     dead_lettered: u64,
-    /// Dead letters that are kept now.
+    /// Dead letters currently stored.
     dead_letters: usize,
-    /// Payload bytes that wait on the disk alone.
+    /// Payload bytes held only in the spool on disk.
     spooled_bytes: u64,
-    /// Those at the destination.
+    /// Messages sent to the destination and not yet acknowledged.
     in_flight: u64,
-    /// Those in front of it.
+    /// Messages waiting to be sent.
     queued: u64,
-    /// What the sum of all ends lacks; 0 when every message is accounted for.
+    /// Received messages that no other counter accounts for. Normally 0.
     difference: i64,
-    /// Those whose end nobody knows.
+    /// Deliveries with an unknown outcome.
     indeterminate: u64,
-    /// Those that may have arrived twice.
+    /// Messages that may have been delivered twice.
     duplicates_possible: u64,
-    /// Those left out because their id was here before.
+    /// Messages skipped because their ID was already seen.
     duplicates_suppressed: u64,
-    /// `closed`, `open`, `half_open`.
+    /// Circuit breaker state: `closed`, `open` or `half_open`.
     breaker: String,
-    /// How often the destination was reached anew.
+    /// Number of reconnects to the weida peer.
     redials: u64,
-    /// Single copies of a fan-out that were not sent, for the topics with the most.
+    /// Copies that were not sent to individual subscribers, for the most affected topics.
     copies_dropped: Vec<TopicDrops>,
-    /// How long the oldest message has been here.
+    /// Age of the oldest message in the route.
     oldest_age_seconds: f64,
-    /// Received in the last second.
+    /// Messages received in the last second.
     received_per_second: f64,
-    /// Delivered in the last second.
+    /// Messages delivered in the last second.
     delivered_per_second: f64,
-    /// Half of the messages took no longer; nothing when there was none.
+    /// Median latency. Absent if there were no messages.
     latency_p50_seconds: Option<f64>,
-    /// 99 of 100 took no longer.
+    /// 99th percentile latency.
     latency_p99_seconds: Option<f64>,
 }
 
-/// Copies of one topic that were not sent.
+/// Dropped copies for one topic.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct TopicDrops {
     topic: String,
@@ -183,7 +183,7 @@ fn copies_dropped(route: &RouteHandle) -> Vec<TopicDrops> {
     each.collect()
 }
 
-/// Every route with its counters.
+/// Lists the routes with their counters.
 #[utoipa::path(get, path = "/api/v1/routes", tag = "routes", params(Paging),
     responses((status = 200, body = Page<RouteView>)))]
 pub(in crate::admin) async fn list(
@@ -196,9 +196,9 @@ pub(in crate::admin) async fn list(
     Json(paging.page(all.collect(), |it| it.name.clone()))
 }
 
-/// One route.
+/// Returns the status and counters of a route.
 #[utoipa::path(get, path = "/api/v1/routes/{name}", tag = "routes",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn one(
     Shared(state): Shared<Arc<State>>,
@@ -225,8 +225,10 @@ pub(in crate::admin) async fn act(
     body: Result<Json<Trial>, axum::extract::rejection::JsonRejection>,
 ) -> Response {
     let Some((name, action)) = word.rsplit_once(':') else {
-        return Problem::malformed("say what to do: `:pause`, `:resume`, `:test`, `:replay`")
-            .into_response();
+        return Problem::malformed(
+            "missing action: append `:pause`, `:resume`, `:test` or `:replay`",
+        )
+        .into_response();
     };
     let route = match find(&state, name) {
         Ok(route) => route,
@@ -242,13 +244,14 @@ pub(in crate::admin) async fn act(
             Ok(Json(trial)) => test(&route, trial).into_response(),
             Err(error) => Problem::malformed(error.body_text()).into_response(),
         },
-        other => Problem::unknown("action of a route", other).into_response(),
+        other => Problem::unknown("route action", other).into_response(),
     }
 }
 
-/// Takes nothing more from the route's source until it is resumed. What it has goes on. Survives a reload, not a restart.
+/// Stops reading from the route's source. Buffered messages are still delivered. The pause survives
+/// a reload, but not a restart.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) fn pause(
     state: &State,
@@ -258,9 +261,9 @@ pub(in crate::admin) fn pause(
     set_paused(state, caller, route, true)
 }
 
-/// Lets a paused route go on.
+/// Resumes a paused route.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:resume", tag = "routes",
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) fn resume(
     state: &State,
@@ -283,7 +286,7 @@ fn set_paused(
         "route-resume"
     };
     if changed {
-        info!(code = "ADM003", route = %route.id(), paused, by = %caller, "an operator's word");
+        info!(code = "ADM003", route = %route.id(), paused, by = %caller, "operator paused or resumed a route");
     }
     caller.note(
         state,
@@ -293,9 +296,9 @@ fn set_paused(
     Json(RouteView::of(state, route, Instant::now()))
 }
 
-/// What would become of a message, without sending it.
+/// Shows how the route would handle a message, without sending it.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes", request_body = Trial,
-    params(("name" = String, Path, description = "its name")),
+    params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = TrialResult),
         (status = 400, body = Problem, content_type = "application/problem+json"),
         (status = 404, body = Problem, content_type = "application/problem+json")))]

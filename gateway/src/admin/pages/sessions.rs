@@ -14,19 +14,19 @@ use crate::admin::paging::{Asked, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::state::{SessionInfo, State};
 
-/// Which sessions.
+/// Session filters.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Which {
-    /// Only those of this principal.
+    /// Returns only sessions of this principal.
     principal: Option<String>,
-    /// Only those of this listener.
+    /// Returns only sessions on this listener.
     listener: Option<String>,
-    /// Only those whose clients call themselves so.
+    /// Returns only sessions with this client ID.
     unproved_id: Option<String>,
 }
 
-/// Sessions, clients there or not.
+/// Lists client sessions, including those of disconnected clients.
 #[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(Paging, Which),
     responses((status = 200, body = Page<SessionInfo>)))]
 pub(in crate::admin) async fn list(
@@ -50,9 +50,9 @@ pub(in crate::admin) async fn list(
     Json(paging.page(all, |it| it.number))
 }
 
-/// One session.
+/// Returns a session.
 #[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions",
-    params(("id" = u64, Path, description = "its `number`")),
+    params(("id" = u64, Path, description = "the session's `number`")),
     responses((status = 200, body = SessionInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn one(
     Shared(state): Shared<Arc<State>>,
@@ -71,16 +71,17 @@ fn find(state: &State, id: &str) -> Result<SessionInfo, Problem> {
     found.ok_or_else(|| Problem::unknown("session", id))
 }
 
-/// How many sessions ended.
+/// Number of sessions that were disconnected or purged.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct EndedSessions {
     ended: usize,
 }
 
-/// Ends the connection of a session; with `?purge` an MQTT session too, with everything that waits for it, or the kept link of an AMQP client that is away: others get its messages.
+/// Disconnects a client. With `?purge`, also deletes its MQTT session and queued messages, or the
+/// retained link of a disconnected AMQP client, whose messages then go to other clients.
 #[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
-    params(("id" = u64, Path, description = "its `number`"),
-        ("purge" = Option<String>, Query, description = "ends the session too")),
+    params(("id" = u64, Path, description = "the session's `number`"),
+        ("purge" = Option<String>, Query, description = "also delete the session")),
     responses((status = 200, body = EndedSessions), (status = 404, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn end(
     Shared(state): Shared<Arc<State>>,
@@ -103,7 +104,7 @@ pub(in crate::admin) async fn end(
         purge,
         ended,
         by = %caller,
-        "a session is ended by an operator"
+        "operator ended a session"
     );
     let more = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
     caller.note(&state, "session-end", more);

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use crate::config::valid::{End, ForeignEnd, WeidaEnd};
 use crate::state::State;
 
-/// One end of routes.
+/// A source or destination of routes.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Node {
     /// `listen:NAME`, `broker:NAME`, `weida:ADDRESS`.
@@ -20,37 +20,37 @@ pub(crate) struct Node {
     /// `listener`, `broker`, `weida`.
     kind: String,
     label: String,
-    /// `mqtt`, `zmq` and so on.
+    /// Protocol, for example `mqtt` or `zmq`.
     protocol: String,
-    /// Of a broker; nothing where there is none to say.
+    /// Connection state. Only for brokers.
     state: Option<String>,
 }
 
-/// One route.
+/// A route between two nodes.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Edge {
     from: String,
     to: String,
     route: String,
-    /// Delivered in the last second.
+    /// Messages delivered in the last second.
     rate: f64,
-    /// Lost in the last second.
+    /// Messages dropped in the last second.
     drop_rate: f64,
-    /// Lost in the last minute.
+    /// Messages dropped in the last minute.
     lost_lately: u64,
-    /// Whose it is.
+    /// Tenant that owns the route.
     tenant: Option<String>,
     state: String,
 }
 
-/// Nodes and edges.
+/// The graph of sources, destinations and routes.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Topology {
     nodes: Vec<Node>,
     edges: Vec<Edge>,
 }
 
-/// What is joined to what.
+/// Returns the graph of sources, destinations and routes.
 #[utoipa::path(get, path = "/api/v1/topology", tag = "process", responses((status = 200, body = Topology)))]
 pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Json<Topology> {
     let now = Instant::now();

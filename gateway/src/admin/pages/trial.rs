@@ -14,36 +14,36 @@ use crate::route::RouteHandle;
 /// Largest payload that is pretended.
 const MAX_PAYLOAD: usize = 256 << 20;
 
-/// What to try.
+/// A test message.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Trial {
-    /// The name at the source, in its own spelling.
+    /// Topic, in the syntax of the source protocol.
     topic: String,
-    /// Size of the payload; its bytes decide nothing.
+    /// Payload size in bytes.
     #[serde(default)]
     payload_bytes: usize,
-    /// Its content type.
+    /// Content type.
     content_type: Option<String>,
-    /// Its headers.
+    /// Headers.
     #[serde(default)]
     meta: Vec<(String, String)>,
-    /// Who sends it, where the route's template asks for that.
+    /// Name of the publishing user, for routes whose template uses it.
     user: Option<String>,
 }
 
-/// What would become of it.
+/// How the route would handle the test message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct TrialResult {
     /// `sent`, `no-match`, `filtered`, `refused`, `dropped`.
     result: String,
-    /// Why it is not sent.
+    /// Why the message would not be sent.
     reason: Option<String>,
-    /// Its name at the destination.
+    /// Topic at the destination.
     name: Option<String>,
-    /// Its content type there.
+    /// Content type at the destination.
     content_type: Option<String>,
-    /// Its headers there.
+    /// Headers at the destination.
     meta: Vec<(String, String)>,
 }
 
@@ -76,7 +76,7 @@ fn unread(from: &End, space: &Space, filter: Option<&str>, name: &str) -> Option
     let prefixes: Vec<_> = prefixes
         .map(|it| String::from_utf8_lossy(it).into_owned())
         .collect();
-    Some(format!("what begins with one of {prefixes:?}"))
+    Some(format!("messages that start with one of {prefixes:?}"))
 }
 
 /// Returns the names that the destination's adapter reserves. AMQP 1.0 reserves addresses, which
@@ -96,7 +96,7 @@ fn reserved_names(to: &End) -> ReservedNames {
 impl Trial {
     pub(super) fn run(self, route: &RouteHandle) -> Result<TrialResult, Problem> {
         if self.payload_bytes > MAX_PAYLOAD {
-            return Err(Problem::malformed("`payload_bytes` is beyond 256 MiB"));
+            return Err(Problem::malformed("`payload_bytes` exceeds 256 MiB"));
         }
         let config = route.config();
         let (space, filter) = match &config.from {
@@ -170,7 +170,7 @@ impl Trial {
                     .collect(),
             },
             Err(Outcome::Filtered) => {
-                let reason = "a condition of `where` does not hold".to_owned();
+                let reason = "a `where` condition does not match".to_owned();
                 TrialResult::not_sent("filtered", reason)
             }
             Err(Outcome::Refused(refusal)) => {

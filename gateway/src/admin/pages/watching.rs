@@ -29,7 +29,7 @@ const ALIVE: Duration = Duration::from_secs(15);
 /// Streams at once: others must find places.
 const STREAMS: usize = 16;
 
-/// Who was told no, newest first.
+/// Lists rejected client operations, newest first.
 #[utoipa::path(get, path = "/api/v1/refusals", tag = "watching", params(Paging),
     responses((status = 200, body = Page<RefusalLine>)))]
 pub(in crate::admin) async fn refusals(
@@ -49,11 +49,11 @@ pub(in crate::admin) async fn refusals(
     })
 }
 
-/// Server-sent events: `state`, `rates` once a second, `refusal`, `alarm`, `reload`. A reader that comes back with `Last-Event-ID`
-/// misses none of the last 4096.
+/// Streams server-sent events: `state`, `rates` (once a second), `refusal`, `alarm` and `reload`.
+/// Reconnect with `Last-Event-ID` to receive missed events; the last 4096 are kept.
 #[utoipa::path(get, path = "/api/v1/events", tag = "watching",
-    params(("Last-Event-ID" = Option<String>, Header, description = "the newest event that was seen")),
-    responses((status = 200, description = "until the reader leaves, an hour at most", body = String, content_type = "text/event-stream"),
+    params(("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received")),
+    responses((status = 200, description = "an event stream that stays open for up to an hour", body = String, content_type = "text/event-stream"),
         (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn events(
     Shared(state): Shared<Arc<State>>,
@@ -62,9 +62,13 @@ pub(in crate::admin) async fn events(
 ) -> Response {
     let news = state.events().subscribe();
     if state.events().readers() > STREAMS {
-        return Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "not now")
-            .with("as many streams of events as there may be are read already")
-            .into_response();
+        return Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "busy",
+            "temporarily unavailable",
+        )
+        .with("too many event streams are open")
+        .into_response();
     }
     // Set once, by this page.
     let _: Result<(), Duration> = visitor.stays.set(LIFE);
@@ -101,16 +105,16 @@ fn stream(
     })
 }
 
-/// The end of the audit log.
+/// The most recent audit log entries.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct AuditTail {
-    /// Newest last.
+    /// Entries, oldest first.
     lines: Vec<serde_json::Value>,
-    /// Each of them names the one before it.
+    /// Whether the hash chain across these entries is intact.
     unbroken: bool,
 }
 
-/// The newest lines of the audit log.
+/// Returns the most recent audit log entries.
 #[utoipa::path(get, path = "/api/v1/audit", tag = "watching", params(Paging), responses(
     (status = 200, body = AuditTail), (status = 503, body = Problem, content_type = "application/problem+json")))]
 pub(in crate::admin) async fn audit(
@@ -120,7 +124,7 @@ pub(in crate::admin) async fn audit(
     let read = tokio::task::spawn_blocking(move || state.audit().tail(paging.limit()));
     let read = read.await.map_err(std::io::Error::other).flatten();
     let (lines, unbroken) = read.map_err(|error| {
-        let title = "the audit log cannot be read";
+        let title = "failed to read the audit log";
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unreadable", title).with(error.to_string())
     })?;
     Ok(Json(AuditTail { lines, unbroken }))

@@ -66,7 +66,7 @@ pub(super) fn run(config: &Config) -> u8 {
         }
     }
     if visits.is_empty() {
-        return terminal::out("no MQTT or AMQP broker or NATS server to connect to");
+        return terminal::out("no MQTT, AMQP or NATS broker is configured");
     }
     match run::runtime(config) {
         Ok(runtime) => run::to_end(runtime, visit(visits, running, stop)),
@@ -112,7 +112,7 @@ async fn look(visit: &Visit, deadline: Instant) -> u8 {
                 continue;
             }
         };
-        let (why, at) = (why.unwrap_or("no answer"), visit.addresses.join(", "));
+        let (why, at) = (why.unwrap_or("no response"), visit.addresses.join(", "));
         terminal::fail_with(format!("broker {name}: {why} ({at})"));
         return NO_BROKER;
     }

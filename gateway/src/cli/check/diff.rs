@@ -26,7 +26,7 @@ pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
     let changes = old.changes(&new);
     let restart = needs_restart(&old, &new, &changes);
     if changes.is_empty() {
-        return terminal::out("a reload would change nothing but secrets");
+        return terminal::out("no changes (secrets are not compared)");
     }
     for change in &changes {
         let shown = |value: &Option<Value>| {
@@ -41,7 +41,7 @@ pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
         terminal::out(&finding.message);
     }
     if !restart.is_empty() {
-        terminal::note("a reload would be rejected: restart the gateway for these");
+        terminal::note("a reload would be rejected: these changes require a restart");
     }
     OK
 }

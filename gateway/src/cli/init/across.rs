@@ -16,10 +16,11 @@ enum Side<'a> {
 }
 
 const HEADING: &str = "
-# ---- what crosses from each to each -----------------------------------------------------------
-# A name stays what it is: plant/7/temp at MQTT is plant.7.temp elsewhere. Nothing runs in a circle: the gateway marks what it
-# carries, and takes nothing twice. These are copies: while a destination is away and its buffer is full they are dropped and counted,
-# so that it holds up nobody else. The cookbook has routes that lose nothing. Delete those that you do not want.
+# ---- Routes between brokers ---------------------------------------------------------------------
+# Topics keep their levels: plant/7/temp in MQTT is plant.7.temp elsewhere. The gateway marks the
+# messages it forwards, which prevents loops. These routes are at-most-once: if a destination is
+# down and its buffer is full, new messages are dropped and counted, so other routes keep flowing.
+# See the cookbook for routes that lose nothing. Delete the routes you do not need.
 ";
 
 pub(super) fn write(f: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {

@@ -29,7 +29,8 @@ pub(super) struct Broker {
 }
 
 /// How an address is written, for whoever wrote another one.
-pub(super) const FORMS: &str = "an address is `mqtt://HOST`, `amqp://HOST`, `nats://HOST` or, for a ZeroMQ publisher, `tcp://HOST:PORT`";
+pub(super) const FORMS: &str =
+    "`mqtt://HOST`, `amqp://HOST`, `nats://HOST` or, for a ZeroMQ publisher, `tcp://HOST:PORT`";
 
 /// What an address begins with, what it stands for, and its usual port.
 const SCHEMES: [(&str, Kind, Option<u16>); 9] = [
@@ -47,21 +48,23 @@ const SCHEMES: [(&str, Kind, Option<u16>); 9] = [
 /// Why an address is none.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AddressError {
-    #[error("{FORMS}")]
+    #[error("invalid broker URL: expected {FORMS}")]
     Form,
-    #[error("a ZeroMQ publisher has no usual port: name it")]
+    #[error("ZeroMQ has no default port: use `tcp://HOST:PORT`")]
     NoPort,
-    #[error("a port is a number from 1 to 65535")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
     #[error(
-        "a password does not belong into an address: everybody on this machine sees the arguments; use --password-file"
+        "do not put a password in the URL, because other local users can see command-line arguments; use --password-file"
     )]
     Password,
-    #[error("in front of the `@` stands who logs in; a ZeroMQ publisher is told nobody")]
+    #[error("the user before `@` must not be empty, and a ZeroMQ URL takes no user")]
     User,
-    #[error("what is read there is one word without quotes")]
+    #[error(
+        "the topic filter, exchange, subject, address or prefix must not be empty or contain spaces, quotes or backslashes"
+    )]
     Reads,
-    #[error("an AMQP 1.0 broker is told which node is read: `amqp10://HOST#ADDRESS`")]
+    #[error("an AMQP 1.0 URL needs the address to read from: `amqp10://HOST#ADDRESS`")]
     NoNode,
 }
 

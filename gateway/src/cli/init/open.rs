@@ -9,16 +9,16 @@ use super::file::Plan;
 pub(super) fn warning(plan: &Plan, file: &Path) -> String {
     let line = |at: SocketAddr, how: &str, may: &str| {
         format!(
-            "no login at {at} ({how}): {} can {may}\n",
+            "no login is required at {at} ({how}): {} can {may}\n",
             who_reaches(plan, at)
         )
     };
-    let peers = line(plan.weida, "weida, with any key", peers_may(plan));
+    let peers = line(plan.weida, "weida, any key", peers_may(plan));
     let clients = plan
         .serve_mqtt
         .map(|at| line(at, "MQTT", clients_may(plan)));
     format!(
-        "{peers}{}to let fewer in, narrow each [[grant]] in {}",
+        "{peers}{}to restrict access, edit each [[grant]] in {}",
         clients.unwrap_or_default(),
         file.display()
     )
@@ -40,14 +40,14 @@ pub(super) const fn clients_may(plan: &Plan) -> &'static str {
 
 fn who_reaches(plan: &Plan, at: SocketAddr) -> String {
     let outside = match at.ip().is_loopback() {
-        true => "everybody on this machine",
-        false => "everybody who reaches this machine over the network",
+        true => "anyone on this machine",
+        false => "anyone who can reach this machine",
     };
     match plan.container.as_ref().filter(|it| it.is_apart()) {
-        Some(it) => format!("{outside} and every container in {}", it.network),
+        Some(it) => format!("{outside} and any container on network {}", it.network),
         None => outside.to_owned(),
     }
 }
 
-const AT_THE_GATEWAY: &str = "read and publish at the gateway";
-const AT_THE_BROKERS: &str = "read and publish at your brokers, with the gateway's rights there";
+const AT_THE_GATEWAY: &str = "subscribe and publish on the gateway";
+const AT_THE_BROKERS: &str = "subscribe and publish on your brokers with the gateway's permissions";

@@ -27,8 +27,8 @@ pub(super) fn commands(plan: &Plan, weida: &str) -> String {
 /// All that is left to do for somebody who has a container engine and nothing else.
 pub(super) fn with_an_engine(plan: &Plan, container: &Container, file: &Path) -> String {
     format!(
-        "start it, from this folder:\n\n  {}\n\n{}{}\n\
-         `docker exec {NAME} weida-gateway status` says how it is, and `identity show` in place of `status` what weida peers dial",
+        "start the gateway from this directory:\n\n  {}\n\n{}{}\n\
+         `docker exec {NAME} weida-gateway status` shows its status; `identity show` instead of `status` prints the addresses for weida peers",
         container.start(plan, file),
         crossing(plan, container).unwrap_or_default(),
         page(plan, file),
@@ -37,10 +37,10 @@ pub(super) fn with_an_engine(plan: &Plan, container: &Container, file: &Path) ->
 
 /// Where the page is, and what opens it.
 pub(super) fn page(plan: &Plan, file: &Path) -> String {
-    let page = format!("the page is at http://{}/", dialled(plan.admin));
+    let page = format!("the dashboard is at http://{}/", dialled(plan.admin));
     let token = file.with_file_name(TOKEN_FILE);
     match plan.has_token() {
-        true => format!("{page} and asks for the line in {}", token.display()),
+        true => format!("{page} (log in with the token in {})", token.display()),
         false => page,
     }
 }
@@ -83,7 +83,7 @@ fn crossing(plan: &Plan, container: &Container) -> Option<String> {
         .filter(|_| !plan.weida_only);
     let publish = at_broker.unwrap_or_else(|| mosquitto_pub(&host, &port, "", "#"));
     Some(format!(
-        "then read at the gateway, which serves MQTT without a login at port {port}, and publish in another terminal:\n\n  \
+        "then subscribe on the gateway's MQTT listener (port {port}, no login) and publish from another terminal:\n\n  \
          {run} mosquitto_sub -h {host} -p {port} -t '#' -v\n  {run} {publish}\n\n"
     ))
 }

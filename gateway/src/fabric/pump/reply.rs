@@ -147,7 +147,7 @@ async fn answer(
             tokio::select! {
                 biased;
                 sent = sent => if let Err(error) = sent {
-                    debug!(route = %route.id(), err = %error, "the requester did not take the answer");
+                    debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
                 },
                 () = &mut gone => {}
             }

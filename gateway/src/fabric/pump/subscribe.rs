@@ -113,7 +113,7 @@ async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<Inc
             Some(transfer)
         }
         Err(error) => {
-            warn!(code = "WEI003", err = %error, "a subscription at a weida publisher is down");
+            warn!(code = "WEI003", err = %error, "subscription to weida publisher lost");
             let wait = backoff.next(&mut rand::rng());
             tokio::time::sleep(wait).await;
             None

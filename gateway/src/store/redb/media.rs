@@ -125,7 +125,7 @@ impl StorageBackend for Guarded {
             error!(
                 code = "STO006",
                 err = %error,
-                "the disk failed to sync: the store is over until somebody has looked at it and starts the gateway again"
+                "disk sync failed, store stopped; check the disk before restarting the gateway"
             );
         }
         synced
