@@ -1,36 +1,37 @@
-# The gateway beside brokers that are there already.
+# The gateway with Mosquitto, RabbitMQ and NATS.
 #
-#   docker compose -f docker/compose.yaml --profile demo up       one message crosses every protocol; the page shows it: http://127.0.0.1:7480
-#   docker compose -f docker/compose.yaml --profile monitoring up  with Prometheus (9090) and Grafana (3000)
+#   docker compose -f docker/compose.yaml --profile demo up         # adds a sensor and a reader
+#   docker compose -f docker/compose.yaml --profile monitoring up   # adds Prometheus and Grafana
 #
-# The page asks for the token in docker/secrets/admin_token. Everything listens on this machine only; before that changes, write
-# secrets of your own into docker/secrets. Is one of the ports taken? `MOSQUITTO_PORT=1885 docker compose ...`, and so on.
+# The dashboard is at http://127.0.0.1:7480, and its token is in docker/secrets/admin_token.
+# All ports are published on loopback. Replace the secrets in docker/secrets before you expose them.
+# If a port is taken, set its variable: `MOSQUITTO_PORT=1885 docker compose ...`.
 name: weida
 
 services:
   gateway:
     image: weida-gateway:local
-    pull_policy: never                             # no registry has it: it is built here when it is missing, and with `up --build`
+    pull_policy: never                             # built locally; rebuild with `up --build`
     build:
       context: ..
       dockerfile: docker/Dockerfile
-    # Needs nothing of the brokers: it may start first, and goes on trying.
+    # No depends_on: the gateway retries until the brokers are up.
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # Longer than `gateway.drain_timeout`: what is under way is finished.
+    # Longer than `gateway.drain_timeout`, so that in-flight messages can finish.
     stop_grace_period: 15s
     ports:
       - "127.0.0.1:${WEIDA_PORT:-7443}:7443/udp"   # weida peers
-      - "127.0.0.1:${GATEWAY_MQTT_PORT:-1884}:1883" # MQTT clients of the gateway itself
+      - "127.0.0.1:${GATEWAY_MQTT_PORT:-1884}:1883" # MQTT clients
       - "127.0.0.1:${FEED_PORT:-5555}:5555"        # ZeroMQ subscribers
-      - "127.0.0.1:${ADMIN_PORT:-7480}:7480"       # the page, health, metrics
+      - "127.0.0.1:${ADMIN_PORT:-7480}:7480"       # dashboard, health checks, metrics
     volumes:
       - ./gateway.toml:/etc/weida-gateway/gateway.toml:ro
       - gateway-data:/var/lib/weida-gateway
     secrets: [admin_token, mosquitto_password, rabbitmq_password]
-    # QUIC likes larger UDP buffers than most hosts allow: `sysctl net.core.rmem_max=7500000 net.core.wmem_max=7500000` on the host.
+    # For high weida throughput, raise the UDP buffer limits on the host: see docs/sizing.md.
 
   mosquitto:
     image: docker.io/library/eclipse-mosquitto:2
@@ -44,11 +45,11 @@ services:
   rabbitmq:
     image: docker.io/library/rabbitmq:4-management
     restart: unless-stopped
-    attach: false                                  # its start is 400 lines long; `docker compose logs rabbitmq` has them
-    hostname: rabbitmq                             # its data belongs to this name
+    attach: false                                  # verbose; see `docker compose logs rabbitmq`
+    hostname: rabbitmq                             # RabbitMQ stores its data under the host name
     ports:
       - "127.0.0.1:${RABBITMQ_PORT:-5672}:5672"
-      - "127.0.0.1:${RABBITMQ_PAGE_PORT:-15672}:15672" # its own page; login: secrets/rabbitmq.conf
+      - "127.0.0.1:${RABBITMQ_PAGE_PORT:-15672}:15672" # management UI; login in secrets/rabbitmq.conf
     volumes:
       - ./secrets/rabbitmq.conf:/etc/rabbitmq/conf.d/20-login.conf:ro
       - rabbitmq-data:/var/lib/rabbitmq
@@ -62,8 +63,8 @@ services:
     volumes:
       - nats-data:/data
 
-  # A sensor at the old MQTT broker. The gateway carries each of its messages to RabbitMQ, to NATS, to ZeroMQ subscribers and to MQTT clients
-  # of its own. A second gateway listens at all four, and the reader shows what it hears: four lines for each message.
+  # The sensor publishes to Mosquitto. The gateway forwards each message to RabbitMQ, NATS, ZeroMQ
+  # and its own MQTT listener. demo-gateway reads all four, and demo-reader prints each copy.
   demo-sensor:
     profiles: [demo]
     image: docker.io/library/eclipse-mosquitto:2
@@ -73,7 +74,7 @@ services:
   demo-gateway:
     profiles: [demo]
     image: weida-gateway:local
-    pull_policy: never                             # `gateway` builds it
+    pull_policy: never                             # built by the `gateway` service
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: weida-gateway
-description: Joins MQTT, AMQP, NATS and ZeroMQ to weida, beside the brokers that are there
+description: Routes messages between MQTT, AMQP, NATS, ZeroMQ and weida
 type: application
 version: 0.2.0
 appVersion: 0.2.0

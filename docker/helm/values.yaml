@@ -1,17 +1,18 @@
 # helm install plant docker/helm --set-file config=gateway.toml
 
-# The configuration, as `weida-gateway check` takes it. `data_dir` is /var/lib/weida-gateway. Required.
+# Required: the contents of gateway.toml. Set `data_dir = "/var/lib/weida-gateway"` in it.
 config: ""
 
+# No image is published. Build one with docker/build and push it to your registry.
 image:
   repository: weida-gateway
-  tag: ""                  # empty: the version of the chart
+  tag: ""                  # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 
-# A secret whose entries are files below /run/secrets/gateway: passwords, tokens, TLS keys.
+# Name of a Secret with passwords, tokens or TLS keys, mounted at /run/secrets/gateway.
 secret: ""
 
-# What other pods and hosts reach. Names of at most 15 characters.
+# Listener ports to expose. Names can have at most 15 characters.
 ports:
   - { name: weida, port: 7443, protocol: UDP }
   - { name: mqtt, port: 1883, protocol: TCP }
@@ -19,7 +20,7 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Where the key, sessions and waiting messages lie.
+# The volume for the gateway's key, spool and sessions.
 storage:
   size: 2Gi
   className: ""
@@ -31,11 +32,11 @@ resources:
   requests: { cpu: 100m, memory: 128Mi }
   limits: { memory: 1Gi }
 
-# Metrics need `admin.bind = "0.0.0.0:7480"` with a token in the configuration.
+# Scraping requires `admin.bind = "0.0.0.0:7480"` and an admin token in the configuration.
 serviceMonitor:
   enabled: false
 prometheusRule:
   enabled: false
-# Lets in nothing but `ports`, and metrics where they are read.
+# Allows ingress only to `ports`, and to the admin port if serviceMonitor is enabled.
 networkPolicy:
   enabled: false

@@ -8,7 +8,7 @@ metadata:
     app.kubernetes.io/name: weida-gateway
     app.kubernetes.io/instance: plant
 data:
-  gateway.toml: "# An example for docker/helm: an MQTT broker of the cluster, heard by weida peers.\n[gateway]\ndata_dir = \"/var/lib/weida-gateway\"\ndrain_timeout = \"8s\"\n\n[[listen]]\nname = \"weida\"\nprotocol = \"weida\"\nbind = \"0.0.0.0:7443\"\n\n[[broker]]\nname = \"mosquitto\"\nprotocol = \"mqtt\"\nurl = \"mqtt://mosquitto:1883\"\n\n[[route]]\nname = \"readings\"\nfrom = { broker = \"mosquitto\", filter = \"plant/#\" }\nto = { weida = \"/readings\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\n[[grant]]\nwho = [\"peer:*\"]\nlisten = \"weida\"\nsubscribe = [\"/readings\"]\n"
+  gateway.toml: "# Example for docker/helm: publishes topics from an in-cluster MQTT broker to weida subscribers.\n[gateway]\ndata_dir = \"/var/lib/weida-gateway\"\ndrain_timeout = \"8s\"\n\n[[listen]]\nname = \"weida\"\nprotocol = \"weida\"\nbind = \"0.0.0.0:7443\"\n\n[[broker]]\nname = \"mosquitto\"\nprotocol = \"mqtt\"\nurl = \"mqtt://mosquitto:1883\"\n\n[[route]]\nname = \"readings\"\nfrom = { broker = \"mosquitto\", filter = \"plant/#\" }\nto = { weida = \"/readings\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\n[[grant]]\nwho = [\"peer:*\"]\nlisten = \"weida\"\nsubscribe = [\"/readings\"]\n"
 ---
 # Source: weida-gateway/templates/gateway.yaml
 apiVersion: v1
@@ -40,7 +40,7 @@ spec:
       targetPort: admin
 ---
 # Source: weida-gateway/templates/gateway.yaml
-# One replica: the key and the store in its volume are this gateway.
+# One replica: gateways cannot share a key or a store.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -61,8 +61,8 @@ spec:
         app.kubernetes.io/name: weida-gateway
         app.kubernetes.io/instance: plant
       annotations:
-        # Another configuration is another pod.
-        checksum/config: 4d362f158aaf6ff96431fe78d53463530e2ceca3ed10e4b5228318cdd90caae0
+        # Restarts the pod when the configuration changes.
+        checksum/config: c5ce6549e6e51e1a618786e06156583146d3c619399517d2aceb4c8092d983fe
     spec:
       terminationGracePeriodSeconds: 20
       automountServiceAccountToken: false
@@ -84,7 +84,7 @@ spec:
             - { name: weida, containerPort: 7443, protocol: UDP }
             - { name: mqtt, containerPort: 1883, protocol: TCP }
             - { name: admin, containerPort: 7480, protocol: TCP }
-          # The program asks itself: the admin address may stay on loopback.
+          # Exec probes allow the admin address to stay on loopback.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 2

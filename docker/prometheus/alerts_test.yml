@@ -27,6 +27,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, route: in, cause: queue_full, instance: a }
             exp_annotations: { summary: "route in lost messages: queue_full" }
-      # One look without an answer is no outage.
+      # A single not-ready sample must not fire the alert.
       - eval_time: 2m
         alertname: WeidaGatewayNotReady

@@ -27,7 +27,7 @@ spec:
       protocol: TCP
       targetPort: admin
 ---
-# One replica: the key and the store in its volume are this gateway.
+# One replica: gateways cannot share a key or a store.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -42,7 +42,7 @@ spec:
     metadata:
       labels: {{- include "labels" . | nindent 8 }}
       annotations:
-        # Another configuration is another pod.
+        # Restarts the pod when the configuration changes.
         checksum/config: {{ .Values.config | sha256sum }}
     spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -66,7 +66,7 @@ spec:
             - { name: {{ .name }}, containerPort: {{ .port }}, protocol: {{ .protocol }} }
             {{- end }}
             - { name: admin, containerPort: 7480, protocol: TCP }
-          # The program asks itself: the admin address may stay on loopback.
+          # Exec probes allow the admin address to stay on loopback.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 2
