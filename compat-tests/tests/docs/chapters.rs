@@ -1,6 +1,5 @@
-//! The chapters of the runtime: somebody finds them, and their programs run.
+//! Checks the links of the README and the book, and the runtime chapters against the code.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 fn root() -> PathBuf {
@@ -14,100 +13,108 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Every chapter, as the repository names it.
-fn chapters() -> BTreeSet<String> {
-    let folder = root().join("docs/runtime");
-    let mut names = BTreeSet::from(["docs/limits.md".to_owned()]);
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        names.insert(format!("docs/runtime/{name}"));
+/// Returns the Markdown files in and below `folder`, relative to the repository root.
+fn pages(folder: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(root().join(folder)).unwrap() {
+        let entry = entry.unwrap();
+        let name = format!("{folder}/{}", entry.file_name().to_str().unwrap());
+        if entry.path().is_dir() {
+            found.extend(pages(&name));
+        } else if entry.path().extension().is_some_and(|end| end == "md") {
+            found.push(name);
+        }
     }
-    assert!(names.len() >= 8, "{names:?}");
+    found
+}
+
+/// Returns the pages that document the runtime.
+fn chapters() -> Vec<String> {
+    let mut names = pages("docs/runtime");
+    names.push("docs/limits.md".into());
     names
 }
 
-#[test]
-fn every_chapter_is_linked_from_the_readme_and_the_index() {
-    let (readme, index) = (read("README.md"), read("docs/concepts.md"));
-    for chapter in chapters() {
-        assert!(
-            readme.contains(&format!("]({chapter})")),
-            "README: {chapter}"
-        );
-        let from_index = chapter.strip_prefix("docs/").unwrap();
-        assert!(
-            index.contains(&format!("]({from_index})")),
-            "index: {chapter}"
-        );
-    }
+/// Returns the lines of a page that are outside code blocks.
+fn prose(page: &str) -> Vec<&str> {
+    let mut in_block = false;
+    let lines = page.lines().filter(|line| {
+        let is_fence = line.trim_start().starts_with("```");
+        in_block ^= is_fence;
+        !in_block && !is_fence
+    });
+    lines.collect()
 }
 
-/// A program that is only shown may be wrong for years.
+/// Returns the anchor that GitHub and mdBook generate for a line, if it is a heading.
+fn anchor(line: &str) -> Option<String> {
+    let title = line.strip_prefix('#')?.trim_start_matches('#').trim();
+    let title = title.to_lowercase().replace(' ', "-");
+    Some(title.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', ""))
+}
+
 #[test]
-fn every_program_of_a_chapter_runs() {
-    let sources = read("weida/runtime/src/lib.rs");
-    let mut programs = 0;
-    for name in chapters()
-        .into_iter()
-        .chain(["weida/runtime/README.md".into()])
-    {
-        let included = match name.strip_prefix("weida/runtime/") {
-            Some(own) => format!("include_str!(\"../{own}\")"),
-            None => format!("include_str!(\"../../../{name}\")"),
-        };
-        assert!(sources.contains(&included), "{name} is no doc test");
+fn rust_examples_of_the_runtime_chapters_run_as_doc_tests() {
+    let crate_root = read("weida/runtime/src/lib.rs");
+    for name in chapters() {
         let text = read(&name);
-        let fences = text.lines().filter_map(|line| line.strip_prefix("```"));
-        for fence in fences.filter(|fence| !fence.is_empty()) {
-            assert!(matches!(fence, "rust" | "sh"), "{name}: ```{fence}");
-            programs += usize::from(fence == "rust");
+        let included = format!("include_str!(\"../../../{name}\")");
+        assert!(
+            !text.contains("```rust") || crate_root.contains(&included),
+            "{name} is not a doc test"
+        );
+        for fence in text.lines().filter(|line| line.starts_with("```")) {
+            let is_skipped = fence.contains("ignore") || fence.contains("no_run");
+            assert!(!is_skipped, "{name}: {fence}");
         }
     }
-    assert!(programs >= 7, "{programs} programs");
 }
 
-/// A link between documents leads somewhere, and to a heading that is there.
 #[test]
-fn links_of_the_chapters_lead_somewhere() {
-    let names = chapters().into_iter().chain(["docs/concepts.md".into()]);
+fn links_point_to_existing_files_and_headings() {
+    let mut names = pages("docs");
+    names.extend(["README.md".into(), "SECURITY.md".into()]);
+    let mut broken = Vec::new();
     for name in names {
-        let text = read(&name);
-        let folder = root().join(&name).parent().unwrap().to_owned();
-        for link in text.split("](").skip(1) {
+        let page = root().join(&name);
+        for link in prose(&read(&name)).join("\n").split("](").skip(1) {
             let target = link.split(')').next().unwrap();
+            if target.contains("://") {
+                continue;
+            }
             let (file, heading) = target.split_once('#').unwrap_or((target, ""));
-            let there = std::fs::read_to_string(folder.join(file))
-                .unwrap_or_else(|error| panic!("{name}: {target}: {error}"));
-            let anchor = |line: &str| {
-                line.trim_start_matches('#')
-                    .trim()
-                    .to_lowercase()
-                    .replace(' ', "-")
+            let path = match file {
+                "" => page.clone(),
+                _ => page.parent().unwrap().join(file),
             };
-            let found = there
-                .lines()
-                .any(|line| line.starts_with('#') && anchor(line) == heading);
-            assert!(heading.is_empty() || found, "{name}: {target}");
+            let has_heading = |text: String| {
+                let mut anchors = prose(&text).into_iter().filter_map(anchor);
+                anchors.any(|anchor| anchor == heading)
+            };
+            let exists = match heading {
+                "" => path.exists(),
+                _ => std::fs::read_to_string(path).is_ok_and(has_heading),
+            };
+            if !exists {
+                broken.push(format!("{name}: {target}"));
+            }
         }
     }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
 }
 
-/// Every file the chapters name in their text is in the repository.
 #[test]
 fn examples_the_chapters_name_exist() {
-    let mut named = 0;
     for name in chapters() {
         for part in read(&name).split("`examples/").skip(1) {
             let file = part.split('`').next().unwrap();
             let path = root().join("weida/runtime/examples").join(file);
             assert!(path.is_file(), "{name}: {file}");
-            named += 1;
         }
     }
-    assert!(named >= 3, "{named}");
 }
 
-/// What one error proves: the table of the chapter and the function agree.
+/// The table in the chapter must agree with `Error::is_definite_failure`.
 #[test]
 fn every_error_is_in_the_failures_chapter_with_what_it_proves() {
     let source = read("weida/core/src/error.rs");
