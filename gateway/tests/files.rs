@@ -350,6 +350,19 @@ fn the_example_of_moving_from_mosquitto_is_good() {
     assert!(report.findings().is_empty(), "{}", report.to_text(false));
 }
 
+#[test]
+fn the_first_configuration_of_readme_and_quick_start_has_no_findings() {
+    for name in ["../README.md", "../docs/quick-start.md"] {
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+        let page = std::fs::read_to_string(page).unwrap();
+        let (_, rest) = page.split_once("```toml\n").unwrap();
+        let (text, _) = rest.split_once("```").unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let found = report(folder.path(), text);
+        assert!(found.findings().is_empty(), "{}", found.to_text(false));
+    }
+}
+
 /// A key of CURVE, secret or public.
 const CURVE: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 

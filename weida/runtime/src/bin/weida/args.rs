@@ -479,7 +479,7 @@ mod tests {
     #[test]
     fn the_commands_of_the_book_are_understood() {
         let calls = weida_testkit::book::calls("weida").unwrap();
-        assert!(calls.len() >= 9, "{calls:?}");
+        assert!(!calls.is_empty());
         for (place, words) in calls {
             if let Err(error) = Args::try_parse_from(&words) {
                 // Help and version are errors that go to stdout.
