@@ -113,23 +113,30 @@ async fn route_delivers_every_payload(
     }
 }
 
-macro_rules! pairs {
-    ($($module:ident: $source:ident,)*) => {$(
-        mod $module {
-            pairs!($source => to_rumqttd: mqtt, to_fe2o3: amqp, to_zeromq: zmq, to_published_weida: published);
-        }
-    )*};
-    ($source:ident => $($test:ident: $destination:ident),*) => {$(
+macro_rules! routes {
+    ($($test:ident: $source:ident => $destination:ident,)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         async fn $test() {
-            crate::route_delivers_every_payload(crate::$source::source, crate::$destination::destination).await;
+            route_delivers_every_payload($source::source, $destination::destination).await;
         }
     )*};
 }
 
-pairs! {
-    from_rumqttd: mqtt,
-    from_fe2o3: amqp,
-    from_zeromq: zmq,
-    from_published_weida: published,
+// There is no route from weida to weida: such peers connect to each other directly.
+routes! {
+    rumqttd_to_rumqttd: mqtt => mqtt,
+    rumqttd_to_fe2o3: mqtt => amqp,
+    rumqttd_to_zeromq: mqtt => zmq,
+    rumqttd_to_published_weida: mqtt => published,
+    fe2o3_to_rumqttd: amqp => mqtt,
+    fe2o3_to_fe2o3: amqp => amqp,
+    fe2o3_to_zeromq: amqp => zmq,
+    fe2o3_to_published_weida: amqp => published,
+    zeromq_to_rumqttd: zmq => mqtt,
+    zeromq_to_fe2o3: zmq => amqp,
+    zeromq_to_zeromq: zmq => zmq,
+    zeromq_to_published_weida: zmq => published,
+    published_weida_to_rumqttd: published => mqtt,
+    published_weida_to_fe2o3: published => amqp,
+    published_weida_to_zeromq: published => zmq,
 }

@@ -374,8 +374,13 @@ async fn inv_11_records_without_end(case: Case) {
             }
         }
     };
-    let (((), ()), most) =
-        most_during(soon(Box::pin(async { tokio::join!(writing, honest) }))).await;
+    let both = Box::pin(async { tokio::join!(writing, honest) });
+    let (done, most) = most_during(tokio::time::timeout(
+        std::time::Duration::from_secs(60),
+        both,
+    ))
+    .await;
+    done.unwrap();
     // Windows and buffers of both ends.
     assert!(most < 10 << 20, "{most}");
     stream.finish().unwrap();

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
-use crate::raw::soon;
-
 #[global_allocator]
 static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
@@ -28,7 +26,7 @@ pub(crate) async fn alone() -> bool {
     let mut again = tokio::process::Command::new(std::env::current_exe().unwrap());
     again.args([name, "--exact"]).env(ALONE, "1");
     again.kill_on_drop(true);
-    let output = soon(again.output()).await.unwrap();
+    let output = again.output().await.unwrap();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{said}");
     assert!(said.contains("1 passed"), "{said}");

@@ -72,7 +72,10 @@ fn metadata() -> &'static Metadata {
     METADATA.get_or_init(|| {
         MetadataCommand::new()
             .manifest_path(concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml"))
-            .other_options(["--locked".to_owned(), "--offline".to_owned()])
+            // Crates for other platforms have not been downloaded.
+            .other_options(
+                ["--locked", "--offline", "--filter-platform=host-tuple"].map(String::from),
+            )
             .exec()
             .expect("cargo metadata works in this workspace")
     })
