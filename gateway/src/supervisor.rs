@@ -33,7 +33,7 @@ use self::files::Prints;
 use self::host::{Asked, DataDir};
 use self::reload::Running;
 use self::rounds::{Ends, Scopes, Told};
-use crate::admin::{Admin, Status};
+use crate::admin::{Access, Admin, Status};
 use crate::audit::Audit;
 use crate::config::Config;
 use crate::drain::{DrainReport, Ending};
@@ -60,6 +60,8 @@ pub struct Started {
     pub admin: SocketAddr,
     /// What the process shows of itself.
     pub state: Arc<State>,
+    /// Access control of the admin API.
+    pub access: Arc<Access>,
 }
 
 /// How a run ended.
@@ -385,6 +387,7 @@ async fn run(
         fingerprint,
         listeners: bound,
         admin: pages.address(),
+        access: Arc::clone(pages.access()),
         state: Arc::clone(&state),
     });
 

@@ -1,13 +1,14 @@
-//! `quickstart` and `run` as processes: one line a script can read, messages that cross, an end on SIGTERM. `[issue F16]`
+//! `quickstart` and its demo, run as real processes.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a start with its demo, or a stop, may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(40);
@@ -60,16 +61,31 @@ impl Gateway {
         serde_json::from_str(&self.line().await).expect("a line of JSON")
     }
 
-    /// SIGTERM, then the end.
+    /// Sends SIGTERM and waits for the process to exit.
     async fn stop(mut self) -> ExitStatus {
+        self.signal("-TERM").await;
+        self.wait().await
+    }
+
+    /// Waits for the process to exit, and returns its exit code and its piped stderr.
+    async fn output(mut self) -> (Option<i32>, String) {
+        let mut stderr = self.child.stderr.take().expect("stderr is piped");
+        let (code, mut text) = (self.wait().await.code(), String::new());
+        stderr
+            .read_to_string(&mut text)
+            .await
+            .expect("stderr is text");
+        (code, text)
+    }
+
+    async fn signal(&self, signal: &str) {
         let pid = self.child.id().expect("it runs").to_string();
         let sent = Command::new("kill")
-            .args(["-TERM", &pid])
+            .args([signal, &pid])
             .status()
             .await
             .expect("kill is there");
         assert!(sent.success());
-        self.wait().await
     }
 
     async fn wait(&mut self) -> ExitStatus {
@@ -124,11 +140,11 @@ async fn quickstart_shows_a_message_crossing_each_way_and_stops_cleanly() {
         crossed,
         // To and from weida, to and from AMQP 1.0, to ZeroMQ.
         [
-            ("demo/from-mqtt", "demo.from-mqtt", "21.5"),
-            ("demo.from-weida", "demo/from-weida", "21.5"),
+            ("plant/demo/temp", "plant.demo.temp", "21.5"),
+            ("valves.7.set", "valves/7/set", "21.5"),
             ("jobs/press-7", "jobs.press-7", "21.5"),
-            ("demo.from-amqp", "demo/from-amqp", "21.5"),
-            ("demo/from-mqtt", "demo.from-mqtt", "21.5"),
+            ("heaters.7.set", "heaters/7/set", "21.5"),
+            ("prices/copper", "prices.copper", "21.5"),
         ]
     );
 
@@ -181,6 +197,7 @@ async fn quickstart_does_not_drop_an_address_in_silence() {
     let mut gateway = Gateway::start(&quickstart(folder.path(), &["--json"]));
     gateway.json().await;
     assert_eq!(gateway.stop().await.code(), Some(0));
+    edit(folder.path(), &[("1MiB", "2MiB")]);
     let data = folder.path().to_str().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
         .args(["quickstart", "--data-dir", data, "--mqtt", "127.0.0.1:1"])
@@ -190,7 +207,7 @@ async fn quickstart_does_not_drop_an_address_in_silence() {
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(
-        stderr.contains("is there already and says 127.0.0.1:0"),
+        stderr.contains("--mqtt conflicts with") && stderr.contains("(127.0.0.1:0)"),
         "{stderr}"
     );
 }
@@ -211,7 +228,7 @@ async fn a_port_that_was_taken_meanwhile_is_named() {
     std::fs::write(&file, format!("{before}[admin]{admin}")).unwrap();
     let (data, file) = (folder.path().to_str().unwrap(), file.to_str().unwrap());
     for (arguments, advice) in [
-        (["quickstart", "--data-dir", data], "delete the folder"),
+        (["quickstart", "--data-dir", data], "delete the file"),
         (["run", "--config", file], "another weida-gateway"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
@@ -226,36 +243,279 @@ async fn a_port_that_was_taken_meanwhile_is_named() {
     }
 }
 
-/// A page that shows losses of the demo's own making frightens whoever tries it out.
-#[tokio::test]
-async fn everything_that_the_demo_goes_on_sending_is_heard() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--demo"]));
-    let page = loop {
-        let line = gateway.line().await;
-        if let Some(page) = line.trim().strip_prefix("page ") {
-            break page.trim().trim_end_matches('/').to_owned();
+/// Applies replacements to the generated configuration.
+fn edit(folder: &Path, replacements: &[(&str, &str)]) {
+    let file = folder.join("gateway.toml");
+    let mut text = std::fs::read_to_string(&file).expect("the file exists");
+    for (old, new) in replacements {
+        assert!(text.contains(old), "no {old:?} in {text}");
+        text = text.replace(old, new);
+    }
+    std::fs::write(file, text).expect("the file is writable");
+}
+
+/// A client of the admin API.
+struct Api(String);
+
+impl Api {
+    /// Starts `quickstart` with text output, as a user does, and with stderr piped.
+    async fn start(folder: &Path, more: &[&str]) -> (Gateway, Self) {
+        let mut gateway = Gateway::start_with(&quickstart(folder, more), Stdio::piped());
+        loop {
+            if let Some((_, address)) = gateway.line().await.split_once("http://") {
+                return (gateway, Self(address.trim_end_matches('/').to_owned()));
+            }
         }
-    };
-    // What each route dropped when this many jobs have come.
-    let dropped_at = async |jobs: u64| loop {
-        let output = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
-            .args(["status", "--url", &page, "--json"])
-            .output()
+    }
+
+    async fn send(&self, method: &str, path: &str, headers: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.0).await.expect("the API listens");
+        let request = format!("{method} /api/v1/{path} HTTP/1.0\r\n{headers}\r\n\r\n");
+        stream
+            .write_all(request.as_bytes())
             .await
-            .unwrap();
-        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let routes = status["detail"]["status"]["routes"].as_array().unwrap();
-        let of_jobs = routes.iter().find(|it| it["name"] == "mqtt-to-amqp");
-        if of_jobs.unwrap()["received"].as_u64().unwrap() >= jobs {
-            let dropped = routes.iter().map(|it| it["dropped"].clone());
-            break dropped.collect::<Vec<_>>();
+            .expect("the request is sent");
+        stream
+    }
+
+    /// Returns the status code and the body.
+    async fn request(&self, method: &str, path: &str, headers: &str) -> (String, Value) {
+        let (mut stream, mut response) = (self.send(method, path, headers).await, String::new());
+        stream
+            .read_to_string(&mut response)
+            .await
+            .expect("a response");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a body");
+        (
+            head[9..12].to_owned(),
+            serde_json::from_str(body).expect("JSON"),
+        )
+    }
+
+    /// The headers that a browser sends for the dashboard.
+    fn same_origin(&self) -> String {
+        format!(
+            "Host: {0}\r\nOrigin: http://{0}\r\nSec-Fetch-Site: same-origin",
+            self.0
+        )
+    }
+
+    async fn call(&self, method: &str, path: &str) -> Value {
+        let (status, body) = self.request(method, path, &self.same_origin()).await;
+        assert_eq!(status, "200", "{method} {path}: {body}");
+        body
+    }
+
+    async fn list(&self, path: &str) -> Vec<Value> {
+        let page = self.call("GET", path).await;
+        page["items"].as_array().expect("a list").clone()
+    }
+
+    /// Waits until each of the routes has delivered several more messages.
+    async fn wait_for_traffic(&self, routes: &[&str]) {
+        let delivered = async |route: &str| {
+            let route = self.call("GET", &format!("routes/{route}")).await;
+            route["delivered"].as_u64().expect("a count")
+        };
+        for route in routes {
+            let (target, deadline) = (delivered(route).await + 2, Instant::now() + PATIENCE);
+            while delivered(route).await < target {
+                assert!(Instant::now() < deadline, "{route} delivers nothing");
+                sleep(Duration::from_millis(50)).await;
+            }
         }
-    };
-    let both = async { (dropped_at(2).await, dropped_at(3).await) };
-    let (before, after) = timeout(PATIENCE, both).await.expect("jobs go on");
-    assert_eq!(before, after);
+    }
+}
+
+const ROUTES: [&str; 5] = [
+    "mqtt-to-weida",
+    "weida-to-mqtt",
+    "mqtt-to-amqp",
+    "amqp-to-mqtt",
+    "mqtt-to-zmq",
+];
+
+/// Starts a demo whose MQTT and AMQP listeners disconnect silent clients after about two seconds.
+async fn demo_with_short_timeouts(folder: &Path) -> (Gateway, Api) {
+    let (first, _) = Api::start(folder, &["--demo"]).await;
+    assert_eq!(first.stop().await.code(), Some(0));
+    let mqtt = "protocol = \"mqtt\"";
+    let next = "[[listen]]\nname = \"zmq\"";
+    edit(
+        folder,
+        &[
+            (mqtt, &format!("keep_alive_max = \"2s\"\n{mqtt}")),
+            (next, &format!("amqp = {{ idle_timeout = \"2s\" }}\n{next}")),
+        ],
+    );
+    Api::start(folder, &["--demo"]).await
+}
+
+/// Longer than the shortened timeouts, including MQTT's grace of half a keep-alive.
+const PAST_TIMEOUTS: Duration = Duration::from_millis(3500);
+
+#[tokio::test]
+async fn demo_outlasts_idle_timeouts_and_pauses_without_drops_or_warnings() {
+    let folder = tempfile::tempdir().unwrap();
+    let (gateway, api) = demo_with_short_timeouts(folder.path()).await;
+    // A paused route leaves its clients with nothing to send but keep-alives, and holds up no other route.
+    for (index, route) in ROUTES.iter().enumerate() {
+        api.call("POST", &format!("routes/{route}:pause")).await;
+        api.wait_for_traffic(&ROUTES[index + 1..]).await;
+    }
+    sleep(PAST_TIMEOUTS).await;
+    for route in ROUTES {
+        api.call("POST", &format!("routes/{route}:resume")).await;
+    }
+    api.wait_for_traffic(&ROUTES).await;
+    for route in api.list("routes").await {
+        assert_eq!(route["state"], "flowing", "{route}");
+        assert_eq!(route["dropped"], serde_json::json!({}), "{route}");
+    }
+    gateway.signal("-INT").await;
+    // A client that had to reconnect would have printed a line.
+    assert_eq!(gateway.output().await, (Some(0), String::new()));
+}
+
+#[tokio::test]
+async fn demo_recovers_from_a_suspend_and_from_disconnected_clients() {
+    let folder = tempfile::tempdir().unwrap();
+    let (gateway, api) = demo_with_short_timeouts(folder.path()).await;
+    for session in api.list("sessions").await {
+        api.call("DELETE", &format!("sessions/{}", session["number"]))
+            .await;
+    }
+    api.wait_for_traffic(&ROUTES).await;
+    gateway.signal("-STOP").await;
+    sleep(PAST_TIMEOUTS).await;
+    gateway.signal("-CONT").await;
+    api.wait_for_traffic(&ROUTES).await;
     assert_eq!(gateway.stop().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn stalled_flow_is_an_error_that_names_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (gateway, _) = Api::start(folder.path(), &["--demo"]).await;
+    edit(folder.path(), &[("prices/#", "other/#")]);
+    gateway.signal("-HUP").await;
+    let (code, stderr) = gateway.output().await;
+    assert_eq!(code, Some(1), "{stderr}");
+    let error = "error: demo flow mqtt-to-zmq failed: no message arrived";
+    assert!(stderr.contains(error), "{stderr}");
+}
+
+#[tokio::test]
+async fn unreachable_nats_server_is_an_error_that_names_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let arguments = quickstart(folder.path(), &["--demo", "--nats", "127.0.0.1:1"]);
+    let (code, stderr) = Gateway::start_with(&arguments, Stdio::piped())
+        .output()
+        .await;
+    assert_eq!(code, Some(1), "{stderr}");
+    let error = "demo flow mqtt-to-nats failed: receiver: NATS server 127.0.0.1:1";
+    assert!(stderr.contains(error), "{stderr}");
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_the_demo_within_two_seconds_with_a_dashboard_open() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut gateway, api) = Api::start(folder.path(), &["--demo"]).await;
+    let mut events = api.send("GET", "events", &api.same_origin()).await;
+    events.read_u8().await.unwrap();
+    api.call("POST", "routes/mqtt-to-amqp:pause").await;
+    gateway.signal("-INT").await;
+    let exit = timeout(Duration::from_secs(2), gateway.wait()).await;
+    assert_eq!(exit.expect("it exits in time").code(), Some(0));
+}
+
+#[tokio::test]
+async fn signal_during_startup_exits_0() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("gateway.toml");
+    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--demo"]));
+    // The file is written before the supervisor starts.
+    let deadline = Instant::now() + PATIENCE;
+    while !file.exists() {
+        assert!(Instant::now() < deadline, "no configuration was written");
+        sleep(Duration::from_millis(1)).await;
+    }
+    gateway.signal("-INT").await;
+    assert_eq!(gateway.wait().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn only_the_local_dashboard_of_a_demo_needs_no_token() {
+    let folder = tempfile::tempdir().unwrap();
+    let pause = "routes/mqtt-to-weida:pause";
+    let (plain, api) = Api::start(folder.path(), &[]).await;
+    assert_eq!(
+        api.request("POST", pause, &api.same_origin()).await.0,
+        "403"
+    );
+    assert_eq!(plain.stop().await.code(), Some(0));
+
+    // The unedited configuration of the first run is regenerated for the demo.
+    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
+    for (headers, status) in [
+        (
+            "Host: localhost:7480\r\nOrigin: http://localhost:7480",
+            "200",
+        ),
+        ("Host: [::1]:7480\r\nOrigin: http://[::1]:7480", "200"),
+        ("Host: 127.0.0.1:7480\r\nOrigin: http://evil.example", "403"),
+        (
+            "Host: 127.0.0.1:7480\r\nOrigin: http://127.0.0.1:8000",
+            "403",
+        ),
+        ("Host: 127.0.0.1:7480\r\nOrigin: null", "403"),
+        ("Host: 127.0.0.1:7480\r\nSec-Fetch-Site: cross-site", "403"),
+        // DNS rebinding: same origin, but under another name.
+        (
+            "Host: evil.example:7480\r\nOrigin: http://evil.example:7480",
+            "403",
+        ),
+        ("Host: evil:7480\r\nOrigin: http://evil:7480", "403"),
+    ] {
+        assert_eq!(
+            api.request("POST", pause, headers).await.0,
+            status,
+            "{headers}"
+        );
+    }
+    for path in ["drain", "reload", "config:check"] {
+        assert_eq!(
+            api.request("POST", path, &api.same_origin()).await.0,
+            "403",
+            "{path}"
+        );
+    }
+    assert_eq!(demo.stop().await.code(), Some(0));
+
+    // A configured token stays required.
+    let token = "[admin]\ntoken = \"a-token-for-this-test-only\"";
+    let inline = "[gateway]\nallow_inline_secrets = true";
+    edit(folder.path(), &[("[admin]", token), ("[gateway]", inline)]);
+    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
+    assert_eq!(
+        api.request("POST", pause, &api.same_origin()).await.0,
+        "401"
+    );
+    assert_eq!(demo.stop().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn second_start_leaves_a_running_gateway_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    let (first, _) = Api::start(folder.path(), &[]).await;
+    let read = || std::fs::read_to_string(folder.path().join("gateway.toml")).unwrap();
+    let before = read();
+    let second = Gateway::start_with(&quickstart(folder.path(), &["--demo"]), Stdio::piped());
+    let (code, stderr) = second.output().await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("another gateway is using"), "{stderr}");
+    assert_eq!(read(), before);
+    assert_eq!(first.stop().await.code(), Some(0));
 }
 
 /// `run` refuses exactly what `check` refuses, and opens nothing.

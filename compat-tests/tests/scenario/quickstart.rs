@@ -168,7 +168,8 @@ async fn item_16_the_demo_publishes_and_receives_by_itself() {
         .unwrap();
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
     assert_eq!(ready["demo"].as_array().unwrap().len(), 5, "{line}");
-    gateway.law_holds().await;
+    let delivered = r#"weida_gateway_route_delivered_total{route="mqtt-to-amqp"}"#;
+    gateway.metric_reaches(delivered, 5.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,5 +181,6 @@ async fn with_a_server_the_demo_crosses_to_nats_too() {
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
     let crossed = ["to", "arrived", "payload"].map(|it| &ready["demo"][5][it]);
     assert_eq!(crossed, ["NATS", "demo.from-mqtt", "21.5"], "{line}");
-    gateway.law_holds().await;
+    let delivered = r#"weida_gateway_route_delivered_total{route="mqtt-to-nats"}"#;
+    gateway.metric_reaches(delivered, 5.0).await;
 }

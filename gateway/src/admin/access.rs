@@ -4,10 +4,12 @@
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
+use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
@@ -74,6 +76,8 @@ pub struct Access {
     certificates: Option<Certificates>,
     /// Who runs the process.
     uid: u32,
+    /// Set by [`Self::allow_local_dashboard`].
+    local_dashboard: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -107,7 +111,15 @@ impl Access {
             guesses: Guesses::default(),
             deeds: Deeds::default(),
             uid: rustix::process::geteuid().as_raw(),
+            local_dashboard: AtomicBool::new(false),
         })
+    }
+
+    /// Lets a dashboard on this machine use its buttons without a token. Only `quickstart --demo` calls this.
+    ///
+    /// Has no effect while a token or client certificates are configured.
+    pub(crate) fn allow_local_dashboard(&self) {
+        self.local_dashboard.store(true, Ordering::Relaxed);
     }
 
     /// Other tokens, from the next request on.
@@ -218,13 +230,22 @@ impl Access {
                     && !has_token
                 {
                     // A browser shows it for every page that asks.
-                    if !Deeds::is_look(request.method()) && is_of_another_site(request) {
+                    if !Deeds::is_look(request.method()) && is_of_another_site(request, "https://")
+                    {
                         return Err(Refusal::Foreign);
                     }
                     let who = format!("certificate {proof}");
                     return Caller { role, who, from }.at_least(wanted);
                 }
                 let is_open = terms.tokens.is_empty() && terms.certified.is_none();
+                if is_open
+                    && self.local_dashboard.load(Ordering::Relaxed)
+                    && address.ip().is_loopback()
+                    && is_local_dashboard_action(request)
+                {
+                    let (role, who) = (Role::Operate, "local dashboard".to_owned());
+                    return Caller { role, who, from }.at_least(wanted);
+                }
                 let anybody = is_open.then(|| "anybody".to_owned());
                 if anybody.is_some() && names_a_site(request) {
                     return Err(Refusal::Named);
@@ -290,7 +311,7 @@ fn names_a_site(request: &Request) -> bool {
 }
 
 /// Whether a browser sends it for a page that is not ours.
-fn is_of_another_site(request: &Request) -> bool {
+fn is_of_another_site(request: &Request, scheme: &str) -> bool {
     let header = |name: HeaderName| {
         let value = request.headers().get(name)?;
         Some(value.to_str().unwrap_or_default())
@@ -299,7 +320,29 @@ fn is_of_another_site(request: &Request) -> bool {
     let host = header(header::HOST).unwrap_or_default();
     let origin = header(header::ORIGIN);
     site.is_some_and(|it| !matches!(it, "same-origin" | "none"))
-        || origin.is_some_and(|it| it.strip_prefix("https://") != Some(host))
+        || origin.is_some_and(|it| it.strip_prefix(scheme) != Some(host))
+}
+
+/// Whether a request is for a resource that the dashboard has buttons for, and cannot come from another website.
+///
+/// The `Host` header must name loopback, which rules out DNS rebinding.
+fn is_local_dashboard_action(request: &Request) -> bool {
+    let resource = request.uri().path().strip_prefix("/api/v1/");
+    let resource = resource.and_then(|path| path.split(['/', ':']).next());
+    let host = request.headers().get(header::HOST);
+    let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let is_loopback = host.is_some_and(|host| {
+        let address = host
+            .host()
+            .trim_matches(['[', ']'])
+            .parse::<std::net::IpAddr>();
+        host.host() == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    });
+    matches!(
+        resource,
+        Some("routes" | "brokers" | "sessions" | "deadletters")
+    ) && is_loopback
+        && !is_of_another_site(request, "http://")
 }
 
 /// The beginning of the SHA-256 of the certificate that the client proved to have.

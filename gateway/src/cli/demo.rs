@@ -1,365 +1,398 @@
-//! `quickstart --demo`: one message each way through the running gateway, so that no other program is needed to see it; then some more,
-//! so that the dashboard has something to show. NATS is among them when somebody names a server.
+//! `quickstart --demo`: built-in clients that keep messages moving through the running gateway.
+//!
+//! A flow is one route with a sender in front of it and a receiver behind it. Both are ordinary network clients, and
+//! both reconnect when they are disconnected. A flow fails when its receiver gets nothing for [`STALL_TIMEOUT`] while
+//! the route is not paused.
 
 mod amqp;
+mod clients;
 mod mqtt;
 mod nats;
 
+use std::cell::{Cell, OnceCell, RefCell};
 use std::convert::Infallible;
 use std::fmt;
-use std::future::{Future, pending};
+use std::future::pending;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::time::{interval, sleep, timeout};
-use weida::{Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
-use weida_zmq::{Context, SubSocket};
+use futures_util::future::select_all;
+use tokio::time::{Instant, sleep};
+use weida_bridge::metrics::RouteState;
 
-use amqp::{Link, LinkError};
-use mqtt::{Client, ClientError};
+use self::clients::{ClientError, Receiver, Sender};
+use super::terminal;
+use crate::route::RouteHandle;
+use crate::state::State;
 
-/// Everything together takes this long at most.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// A fan-out tells nobody that a subscription has arrived, so the message is repeated until a copy comes.
-const AGAIN: Duration = Duration::from_millis(100);
-/// What subscriptions have to arrive before anybody publishes, and copies before their readers go: what reaches nobody is a loss, and
-/// the page shows it.
-const MOMENT: Duration = Duration::from_millis(100);
-const BODY: &str = "21.5";
-/// What the MQTT client of the demo publishes to show that it arrives.
-const FROM_MQTT: &str = "demo/from-mqtt";
-/// For one AMQP client, where the other one is for everybody.
-const JOB: &str = "jobs/press-7";
+/// How long a flow may go without delivering a message.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a receiver waits for a message before it reconnects. weida and ZeroMQ do not report every disconnect.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often progress is checked.
+const POLL: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+const PAYLOAD: &str = "21.5";
 
-/// Where the gateway can be reached.
+/// The addresses that clients connect to.
 #[derive(Debug, Clone)]
-pub(super) struct Doors {
+pub(super) struct Endpoints {
     pub(super) mqtt: SocketAddr,
-    /// With the gateway's key.
+    /// A `weida://` URL with the gateway's fingerprint.
     pub(super) weida: String,
-    /// Of a quickstart whose file was written for a demo.
+    /// Present in a demo configuration only, as is `zmq`.
     pub(super) amqp: Option<SocketAddr>,
     pub(super) zmq: Option<SocketAddr>,
-    /// A server that the gateway dials.
+    /// The server named by `--nats`.
     pub(super) nats: Option<SocketAddr>,
 }
 
-/// One message that was seen on the other side.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Crossed {
-    from: &'static str,
-    to: &'static str,
-    sent: &'static str,
-    arrived: String,
+/// A received message.
+#[derive(Debug)]
+struct Message {
+    topic: String,
     payload: String,
 }
 
-/// Why a message did not cross.
+/// A flow that has stopped delivering messages.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DemoError {
-    /// The MQTT part failed.
-    #[error("the MQTT client of the demo failed")]
-    Mqtt(#[from] ClientError),
-    /// The AMQP part failed.
-    #[error("the AMQP client of the demo failed")]
-    Amqp(#[from] LinkError),
-    /// The ZeroMQ part failed.
-    #[error("the ZeroMQ subscriber of the demo failed")]
-    Zmq(#[from] weida_zmq::Error),
-    /// The NATS part failed.
-    #[error("the NATS subscriber of the demo failed")]
-    Nats(#[source] std::io::Error),
-    /// The weida part failed.
-    #[error("the weida peer of the demo failed")]
-    Weida(#[from] weida::Error),
-    /// Nothing came.
-    #[error("no message crossed within {PATIENCE:?}")]
-    Late,
+#[error("demo flow {route} failed: {reason}")]
+pub(super) struct FlowError {
+    route: &'static str,
+    reason: String,
 }
 
-/// Sends one message each way.
-pub(super) async fn run(doors: &Doors) -> Result<Vec<Crossed>, DemoError> {
-    timeout(PATIENCE, each_way(doors))
-        .await
-        .map_err(|_| DemoError::Late)?
+/// The flows of a running demo.
+pub(super) struct Demo {
+    state: Arc<State>,
+    flows: Vec<Flow>,
 }
 
-async fn each_way(doors: &Doors) -> Result<Vec<Crossed>, DemoError> {
-    let runtime = Runtime::new(RuntimeConfig::default())?;
-    let mut client = Client::connect(doors.mqtt, "weida-gateway-demo").await?;
-    let subscriber = weida_subscriber(&runtime, &doors.weida).await?;
-    let zmq = doors.zmq.map(zmq_subscriber).transpose()?;
-    sleep(MOMENT).await;
-    let mut crossed = vec![to_weida(&subscriber, &mut client).await?];
-    let others = async {
-        crossed.push(to_mqtt(&runtime, &mut client, &doors.weida).await?);
-        if let Some(server) = doors.amqp {
-            crossed.push(to_amqp(&mut client, server).await?);
-            crossed.push(from_amqp(&mut client, server).await?);
+struct Flow {
+    route: &'static str,
+    sender: Sender,
+    topic: &'static str,
+    /// Time between two messages.
+    interval: Duration,
+    receiver: Receiver,
+    progress: Progress,
+}
+
+/// What the sender, the receiver and the watchdog of a flow share.
+#[derive(Default)]
+struct Progress {
+    subscribed: Cell<bool>,
+    received: Cell<u64>,
+    first: OnceCell<Message>,
+    /// The latest client error since the last received message.
+    error: RefCell<Option<String>>,
+}
+
+impl Demo {
+    /// Returns `None` if the gateway lacks a listener that the demo needs.
+    pub(super) fn new(endpoints: &Endpoints, state: Arc<State>) -> Option<Self> {
+        let (mqtt, amqp, weida) = (endpoints.mqtt, endpoints.amqp?, &endpoints.weida);
+        let flow = |route, sender, topic, millis, receiver| Flow {
+            route,
+            sender,
+            topic,
+            interval: Duration::from_millis(millis),
+            receiver,
+            progress: Progress::default(),
+        };
+        // Each topic matches exactly one route, so pausing a route does not hold up another flow.
+        let mut flows = vec![
+            flow(
+                "mqtt-to-weida",
+                Sender::Mqtt(mqtt),
+                "plant/demo/temp",
+                50,
+                Receiver::Weida(format!("{weida}/mqtt")),
+            ),
+            flow(
+                "weida-to-mqtt",
+                Sender::Weida(format!("{weida}/to-mqtt")),
+                "valves.7.set",
+                200,
+                Receiver::Mqtt(mqtt, "valves/#"),
+            ),
+            flow(
+                "mqtt-to-amqp",
+                Sender::Mqtt(mqtt),
+                "jobs/press-7",
+                200,
+                Receiver::Amqp(amqp, "/jobs"),
+            ),
+            flow(
+                "amqp-to-mqtt",
+                Sender::Amqp(amqp, "/to-mqtt"),
+                "heaters.7.set",
+                250,
+                Receiver::Mqtt(mqtt, "heaters/#"),
+            ),
+            flow(
+                "mqtt-to-zmq",
+                Sender::Mqtt(mqtt),
+                "prices/copper",
+                100,
+                Receiver::Zmq(endpoints.zmq?),
+            ),
+        ];
+        flows.extend(endpoints.nats.map(|server| {
+            let receiver = Receiver::Nats(server, "demo.from-mqtt");
+            let sender = Sender::Mqtt(mqtt);
+            flow("mqtt-to-nats", sender, "demo/from-mqtt", 100, receiver)
+        }));
+        Some(Self { state, flows })
+    }
+
+    /// Runs all flows until one fails. Never returns once the gateway is shutting down.
+    pub(super) async fn run(&self) -> FlowError {
+        let flows = self.flows.iter();
+        let (error, ..) = select_all(flows.map(|flow| Box::pin(flow.run(&self.state)))).await;
+        if self.state.is_draining() {
+            pending::<()>().await;
         }
-        if let Some((_context, subscriber)) = &zmq {
-            crossed.push(to_zmq(&mut client, subscriber).await?);
-        }
-        if let Some(server) = doors.nats {
-            crossed.push(published(&mut client, heard_over_nats(server)).await?);
-        }
-        sleep(MOMENT).await;
-        Ok::<_, DemoError>(crossed)
-    };
-    // It hears the others as well.
-    let crossed = tokio::select! {
-        crossed = others => crossed?,
-        heard = hear(subscriber) => match heard? {},
-    };
-    client.disconnect().await?;
-    runtime.shutdown().await;
-    Ok(crossed)
-}
+        error
+    }
 
-/// Between two messages of the flow.
-const PACE: Duration = Duration::from_millis(50);
-
-/// Four sensors that are heard over every protocol, and a device that a weida peer and an AMQP client tell what to do, until it is
-/// dropped or the gateway ends.
-pub(super) async fn flow(doors: &Doors) -> Result<Infallible, DemoError> {
-    let runtime = Runtime::new(RuntimeConfig::default())?;
-    let sensors = Client::connect(doors.mqtt, "demo-sensors").await?;
-    let mut device = Client::connect(doors.mqtt, "demo-device").await?;
-    device.subscribe("demo/device/#").await?;
-    let subscriber = weida_subscriber(&runtime, &doors.weida).await?;
-    let zmq = doors.zmq.map(zmq_subscriber).transpose()?;
-    let pusher = runtime.pusher(Trust::by_address());
-    pusher.connect(&format!("{}/to-mqtt", doors.weida)).await?;
-    sleep(MOMENT).await;
-    let flows = tokio::try_join!(
-        measure(sensors),
-        command(pusher),
-        hear(subscriber),
-        obey(device),
-        hear_amqp(doors.amqp),
-        command_amqp(doors.amqp),
-        hear_zmq(zmq),
-    );
-    flows.map(|(never, ..)| never)
-}
-
-async fn measure(mut sensors: Client) -> Result<Infallible, DemoError> {
-    let (mut ticks, mut number) = (interval(PACE), 0_u64);
-    loop {
-        ticks.tick().await;
-        number += 1;
-        let topic = format!("demo/sensor-{}/temp", number % 4 + 1);
-        let degrees = format!("{}.{}", 20 + number / 40 % 5, number % 10);
-        sensors.publish(&topic, degrees.into()).await?;
-        if number % 20 == 1 {
-            sensors.publish(JOB, BODY.into()).await?;
+    /// Waits until every flow has delivered a message, and returns the first one of each.
+    pub(super) async fn samples(&self) -> Vec<Sample<'_>> {
+        loop {
+            if let Some(samples) = self.flows.iter().map(Flow::sample).collect() {
+                return samples;
+            }
+            sleep(POLL).await;
         }
     }
-}
 
-async fn command(pusher: Pusher) -> Result<Infallible, DemoError> {
-    let mut ticks = interval(10 * PACE);
-    loop {
-        ticks.tick().await;
-        let meta = TransferMeta::default().with_topic("demo.device.set");
-        pusher.send_with(meta, BODY.as_bytes()).await?;
-    }
-}
-
-async fn command_amqp(server: Option<SocketAddr>) -> Result<Infallible, DemoError> {
-    let Some(server) = server else {
-        return pending().await;
-    };
-    let mut link = Link::to(server, "/to-mqtt").await?;
-    let mut ticks = interval(20 * PACE);
-    loop {
-        ticks.tick().await;
-        link.send("demo.device.reset", BODY.as_bytes()).await?;
-    }
-}
-
-async fn hear(subscriber: Subscriber) -> Result<Infallible, DemoError> {
-    loop {
-        subscriber.recv().await?.collect(1024).await?;
-    }
-}
-
-async fn hear_amqp(server: Option<SocketAddr>) -> Result<Infallible, DemoError> {
-    let Some(server) = server else {
-        return pending().await;
-    };
-    let mut link = Link::from(server, "/jobs").await?;
-    loop {
-        link.next_message().await?;
-    }
-}
-
-async fn hear_zmq(subscriber: Option<(Context, SubSocket)>) -> Result<Infallible, DemoError> {
-    let Some((_context, subscriber)) = subscriber else {
-        return pending().await;
-    };
-    loop {
-        subscriber.recv().await?;
-    }
-}
-
-async fn obey(mut device: Client) -> Result<Infallible, DemoError> {
-    loop {
-        device.next_message().await?;
-    }
-}
-
-/// Hears everything.
-async fn weida_subscriber(runtime: &Runtime, weida: &str) -> Result<Subscriber, DemoError> {
-    let subscriber = runtime.subscriber(Trust::by_address());
-    subscriber.subscribe("").await?;
-    subscriber.connect(&format!("{weida}/mqtt")).await?;
-    Ok(subscriber)
-}
-
-/// Hears everything.
-fn zmq_subscriber(server: SocketAddr) -> Result<(Context, SubSocket), DemoError> {
-    let context = Context::new();
-    let subscriber = SubSocket::new(&context)?;
-    subscriber.subscribe("")?;
-    subscriber.connect(format!("tcp://{server}"))?;
-    Ok((context, subscriber))
-}
-
-/// Publishes over MQTT until the other side has one.
-async fn published<T>(
-    client: &mut Client,
-    arrives: impl Future<Output = Result<T, DemoError>>,
-) -> Result<T, DemoError> {
-    let mut arrives = pin!(arrives);
-    let mut again = interval(AGAIN);
-    loop {
-        tokio::select! {
-            biased;
-            arrived = &mut arrives => return arrived,
-            _ = again.tick() => client.publish(FROM_MQTT, Bytes::from_static(BODY.as_bytes())).await?,
+    /// Prints the message counts every 10 seconds during the first minute, then once a minute.
+    pub(super) async fn print_progress(&self) -> Infallible {
+        let mut seconds = 0;
+        loop {
+            let step = if seconds < 60 { 10 } else { 60 };
+            sleep(Duration::from_secs(step)).await;
+            seconds += step;
+            let counts = self.flows.iter().map(|flow| {
+                let paused = flow.is_paused(&self.state).then_some(" (paused)");
+                let received = flow.progress.received.get();
+                format!("{} {received}{}", flow.route, paused.unwrap_or_default())
+            });
+            let counts = counts.collect::<Vec<_>>().join(", ");
+            terminal::out(format!("delivered: {counts}"));
         }
     }
 }
 
-async fn to_weida(subscriber: &Subscriber, client: &mut Client) -> Result<Crossed, DemoError> {
-    let arrives = async { subscriber.recv().await.map_err(DemoError::from) };
-    let transfer = published(client, arrives).await?;
-    let arrived = transfer.meta().topic.clone().unwrap_or_default();
-    let payload = transfer.collect(1024).await?;
-    let payload = String::from_utf8_lossy(&payload).into_owned();
-    Ok(Crossed::from_mqtt("weida", arrived, payload))
-}
-
-async fn to_mqtt(
-    runtime: &Runtime,
-    client: &mut Client,
-    weida: &str,
-) -> Result<Crossed, DemoError> {
-    const SENT: &str = "demo.from-weida";
-    client.subscribe("demo/from-weida").await?;
-    let pusher = runtime.pusher(Trust::by_address());
-    pusher.connect(&format!("{weida}/to-mqtt")).await?;
-    let meta = TransferMeta::default().with_topic(SENT);
-    pusher.send_with(meta, BODY.as_bytes()).await?;
-    Crossed::heard_by(client, "weida", SENT).await
-}
-
-async fn to_amqp(client: &mut Client, server: SocketAddr) -> Result<Crossed, DemoError> {
-    let mut link = Link::from(server, "/jobs").await?;
-    client.publish(JOB, BODY.into()).await?;
-    let (arrived, payload) = link.next_message().await?;
-    link.close().await;
-    Ok(Crossed {
-        sent: JOB,
-        ..Crossed::from_mqtt("AMQP 1.0", arrived, payload)
-    })
-}
-
-async fn from_amqp(client: &mut Client, server: SocketAddr) -> Result<Crossed, DemoError> {
-    const SENT: &str = "demo.from-amqp";
-    client.subscribe("demo/from-amqp").await?;
-    let mut link = Link::to(server, "/to-mqtt").await?;
-    link.send(SENT, BODY.as_bytes()).await?;
-    let crossed = Crossed::heard_by(client, "AMQP 1.0", SENT).await?;
-    link.close().await;
-    Ok(crossed)
-}
-
-async fn to_zmq(client: &mut Client, subscriber: &SubSocket) -> Result<Crossed, DemoError> {
-    published(client, heard_over_zmq(subscriber)).await
-}
-
-/// The message of [`published`], among the others.
-async fn heard_over_zmq(subscriber: &SubSocket) -> Result<Crossed, DemoError> {
-    loop {
-        let message = subscriber.recv().await?;
-        let frames = message.frames().iter();
-        let mut frames = frames.map(|frame| String::from_utf8_lossy(frame).into_owned());
-        let arrived = frames.next().unwrap_or_default();
-        if arrived == FROM_MQTT.replace('/', ".") {
-            let payload = frames.next().unwrap_or_default();
-            return Ok(Crossed::from_mqtt("ZeroMQ", arrived, payload));
-        }
-    }
-}
-
-async fn heard_over_nats(server: SocketAddr) -> Result<Crossed, DemoError> {
-    let subject = FROM_MQTT.replace('/', ".");
-    let payload = nats::next_message(server, &subject)
-        .await
-        .map_err(DemoError::Nats)?;
-    Ok(Crossed::from_mqtt("NATS", subject, payload))
-}
-
-impl Crossed {
-    fn from_mqtt(to: &'static str, arrived: String, payload: String) -> Self {
-        Self {
-            from: "MQTT",
-            to,
-            sent: FROM_MQTT,
-            arrived,
-            payload,
+impl Flow {
+    async fn run(&self, state: &State) -> FlowError {
+        let reason = tokio::select! {
+            reason = self.reconnecting(state, "sender", || self.send(state)) => reason,
+            reason = self.reconnecting(state, "receiver", || self.receive(state)) => reason,
+            () = stalled(STALL_TIMEOUT, &self.progress.received, || self.is_paused(state)) => self.stall_reason(state),
+        };
+        FlowError {
+            route: self.route,
+            reason,
         }
     }
 
-    async fn heard_by(
-        client: &mut Client,
-        from: &'static str,
-        sent: &'static str,
-    ) -> Result<Self, DemoError> {
-        let (arrived, payload) = client.next_message().await?;
-        Ok(Self {
-            from,
-            to: "MQTT",
-            sent,
-            arrived,
-            payload,
+    /// Restarts a client whenever it fails. Returns its error if the flow has never worked.
+    async fn reconnecting<F>(&self, state: &State, role: &str, client: impl Fn() -> F) -> String
+    where
+        F: Future<Output = Result<Infallible, ClientError>>,
+    {
+        loop {
+            let Err(error) = Box::pin(client()).await;
+            let error = format!("{role}: {error}");
+            if state.is_draining() {
+                return pending().await;
+            }
+            if self.progress.received.get() == 0 {
+                return error;
+            }
+            if self.progress.error.replace(Some(error.clone())).is_none() {
+                terminal::note(format!("demo flow {}: {error}; reconnecting", self.route));
+            }
+            sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    async fn send(&self, state: &State) -> Result<Infallible, ClientError> {
+        let mut connection = self.sender.connect(self.route).await?;
+        loop {
+            if self.can_deliver(state) {
+                connection.send(self.topic, PAYLOAD).await?;
+            }
+            connection.idle(self.interval).await?;
+        }
+    }
+
+    async fn receive(&self, state: &State) -> Result<Infallible, ClientError> {
+        let progress = &self.progress;
+        let mut subscription = self.receiver.subscribe(self.route).await?;
+        progress.subscribed.set(true);
+        let error = loop {
+            let silence = stalled(RECEIVE_TIMEOUT, &progress.received, || {
+                self.is_paused(state)
+            });
+            let message = tokio::select! {
+                message = subscription.recv() => match message {
+                    Ok(message) => message,
+                    Err(error) => break error,
+                },
+                // The first message has all of STALL_TIMEOUT.
+                () = silence, if progress.received.get() > 0 => break ClientError::Silent,
+            };
+            progress.first.get_or_init(|| message);
+            progress.received.set(progress.received.get() + 1);
+            progress.error.take();
+        };
+        progress.subscribed.set(false);
+        Err(error)
+    }
+
+    /// Whether a message sent now would reach the receiver. One that did not would show up as a drop.
+    fn can_deliver(&self, state: &State) -> bool {
+        let Some(route) = self.handle(state) else {
+            return false;
+        };
+        // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway knows when they are in place.
+        let has_subscriber = match self.receiver {
+            Receiver::Weida(_) => {
+                let mut publishers = route.publishers().iter();
+                publishers.any(|publisher| publisher.subscriber_count() > 0)
+            }
+            Receiver::Zmq(_) => {
+                let mut sessions = state.sessions().into_iter();
+                sessions.any(|session| session.protocol == "zmq" && session.filters > 0)
+            }
+            Receiver::Mqtt(..) | Receiver::Amqp(..) | Receiver::Nats(..) => true,
+        };
+        let (route_state, _reason) = route.state(Instant::now());
+        matches!(route_state, RouteState::Flowing | RouteState::Idle)
+            && has_subscriber
+            && self.progress.subscribed.get()
+            && !state.is_draining()
+    }
+
+    fn is_paused(&self, state: &State) -> bool {
+        let route = self.handle(state);
+        route.is_some_and(|route| route.parts().pause.is_paused())
+    }
+
+    fn handle(&self, state: &State) -> Option<Arc<RouteHandle>> {
+        let routes = state.routes();
+        let mut routes = routes.iter();
+        routes
+            .find(|route| route.id().as_str() == self.route)
+            .cloned()
+    }
+
+    fn stall_reason(&self, state: &State) -> String {
+        let route = match self.handle(state).map(|route| route.state(Instant::now())) {
+            None => "the route is not configured".to_owned(),
+            Some((is, None)) => format!("the route is {}", is.as_str()),
+            Some((is, Some(why))) => format!("the route is {} ({why})", is.as_str()),
+        };
+        let error = self.progress.error.take();
+        let error = error.map_or_else(String::new, |error| format!("; {error}"));
+        format!("no message arrived for {STALL_TIMEOUT:?}; {route}{error}")
+    }
+
+    fn sample(&self) -> Option<Sample<'_>> {
+        let message = self.progress.first.get()?;
+        Some(Sample {
+            flow: self,
+            message,
         })
     }
+}
 
+/// Returns when `received` has not changed for `limit`. Paused time does not count.
+async fn stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> bool) {
+    let (mut seen, mut quiet) = (received.get(), Duration::ZERO);
+    while quiet < limit {
+        sleep(POLL).await;
+        // Adding up polls instead of reading the clock ignores time during which the process was suspended.
+        quiet += POLL;
+        if received.get() != seen || is_paused() {
+            (seen, quiet) = (received.get(), Duration::ZERO);
+        }
+    }
+}
+
+/// The first message that a flow delivered.
+pub(super) struct Sample<'a> {
+    flow: &'a Flow,
+    message: &'a Message,
+}
+
+impl Sample<'_> {
     pub(super) fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
-            "from": self.from,
-            "to": self.to,
-            "sent": self.sent,
-            "arrived": self.arrived,
-            "payload": self.payload,
+            "from": self.flow.sender.protocol(),
+            "to": self.flow.receiver.protocol(),
+            "sent": self.flow.topic,
+            "arrived": self.message.topic,
+            "payload": self.message.payload,
         })
     }
 }
 
-impl fmt::Display for Crossed {
+impl fmt::Display for Sample<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            from,
-            to,
-            sent,
-            arrived,
-            payload,
-        } = self;
-        write!(f, "{from} {sent} arrived at {to} as {arrived}: {payload}")
+        let Self { flow, message } = self;
+        let (from, to) = (flow.sender.protocol(), flow.receiver.protocol());
+        write!(
+            f,
+            "{:<13}   {from:<8} {:<15}  ->  {to:<8} {}",
+            flow.route, flow.topic, message.topic
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::{advance, timeout};
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_hours(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn stall_is_reported_one_timeout_after_the_last_message() {
+        let (received, start) = (Cell::new(0), Instant::now());
+        let traffic = async {
+            for count in 1..=60 {
+                sleep(Duration::from_secs(1)).await;
+                received.set(count);
+            }
+        };
+        tokio::join!(stalled(STALL_TIMEOUT, &received, || false), traffic);
+        assert_eq!(start.elapsed().as_secs(), 60 + STALL_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_route_is_not_a_stall() {
+        let received = Cell::new(0);
+        assert!(
+            timeout(HOUR, stalled(STALL_TIMEOUT, &received, || true))
+                .await
+                .is_err()
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspended_process_is_not_a_stall() {
+        let received = Cell::new(0);
+        let mut watchdog = pin!(stalled(STALL_TIMEOUT, &received, || false));
+        assert!((&mut watchdog).now_or_never().is_none());
+        advance(HOUR).await;
+        assert!(timeout(STALL_TIMEOUT / 2, watchdog).await.is_err());
     }
 }

@@ -1,21 +1,25 @@
-//! `quickstart`: a working gateway on loopback from nothing: it writes a configuration, makes a key, runs, and says what
-//! to try. `[issue 2, F16]`
+//! `quickstart`: generates a configuration and a key, runs a gateway on loopback, and prints commands to try.
 
 mod file;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Args;
+use futures_util::FutureExt as _;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use super::demo::{Demo, Endpoints, Sample};
 use super::run::{finish, runtime, to_end};
-use super::{Common, FAILED, INVALID, OK, USAGE, demo, ports, terminal};
+use super::{Common, FAILED, INVALID, OK, USAGE, ports, terminal};
 use crate::config::valid::Bind;
-use crate::config::{Config, Input, load};
+use crate::config::{Config, Input, admin_place, load};
 use crate::identity;
-use crate::supervisor::{self, Started};
+use crate::supervisor::{self, Exit, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -33,7 +37,7 @@ pub(super) struct Arguments {
     /// next free port.
     #[arg(long, value_name = "ADDR", value_parser = address)]
     admin: Option<SocketAddr>,
-    /// Print one line of JSON instead of text.
+    /// Print the addresses as one line of JSON instead of text.
     #[arg(long)]
     json: bool,
     /// Run built-in clients that keep messages moving over MQTT, AMQP 1.0, ZeroMQ and weida until
@@ -46,53 +50,57 @@ pub(super) struct Arguments {
     nats: Option<SocketAddr>,
 }
 
-/// What a quickstart shows beside what can be tried: warnings, and why a client was not let in or cut.
-const SHOWN: &str = "warn,weida_mqtt::io=info";
+/// The default log filter: warnings, and why an MQTT client was rejected or disconnected.
+const LOG_FILTER: &str = "warn,weida_mqtt::io=info,weida_mqtt::io::listener=warn";
 
-/// Where a quickstart listens when nobody says so.
 const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
 
-/// `IP:PORT`, or a name that this machine resolves.
+/// Parses `IP:PORT` or resolves `HOST:PORT`.
 fn address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
     let mut found = text
         .to_socket_addrs()
-        .map_err(|error| format!("no IP:PORT or NAME:PORT: {error}"))?
+        .map_err(|error| format!("expected IP:PORT or HOST:PORT: {error}"))?
         .collect::<Vec<_>>();
-    // Clients that are told a name try IPv4 everywhere, IPv6 not everywhere.
+    // Prefer IPv4: not every client tries IPv6.
     found.sort_by_key(SocketAddr::is_ipv6);
     found
         .first()
         .copied()
-        .ok_or_else(|| "the name has no address".to_owned())
+        .ok_or_else(|| "the host name did not resolve to an address".to_owned())
 }
 
 impl Arguments {
-    fn addresses(&self) -> file::Addresses {
+    fn file_options(&self) -> file::Options {
         let tcp = |at: SocketAddr| TcpListener::bind(at).is_ok();
         let udp = |at: SocketAddr| UdpSocket::bind(at).is_ok();
-        file::Addresses {
-            mqtt: self.mqtt.unwrap_or_else(|| usual(1883, "MQTT", tcp)),
-            weida: self.weida.unwrap_or_else(|| usual(7443, "weida", udp)),
-            admin: self.admin.unwrap_or_else(|| usual(7480, "the page", tcp)),
+        file::Options {
+            mqtt: self.mqtt.unwrap_or_else(|| free_port(1883, "MQTT", tcp)),
+            weida: self.weida.unwrap_or_else(|| free_port(7443, "weida", udp)),
+            admin: self
+                .admin
+                .unwrap_or_else(|| free_port(7480, "the dashboard", tcp)),
             demo: self.demo,
             nats: self.nats,
         }
     }
 }
 
-/// The usual port, or one behind it: a broker that runs here already is no reason to stop.
-fn usual(port: u16, what: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
+/// Returns `port` on loopback, or the next free port if it is in use.
+fn free_port(port: u16, what: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
     let mut near = (port..port.saturating_add(20)).map(loopback);
     let found = near.find(|it| is_free(*it)).unwrap_or(loopback(0));
     if found.port() != port {
         terminal::note(format!(
-            "port {port} is taken; {what} is at {}",
-            found.port()
+            "port {port} is in use; using {} for {what}",
+            match found.port() {
+                0 => "a random port".to_owned(),
+                other => other.to_string(),
+            }
         ));
     }
     found
@@ -102,18 +110,24 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     if let Some(file) = common.named_file() {
         let file = file.display();
         terminal::fail_with(format!(
-            "quickstart writes and runs its own file, in --data-dir; `weida-gateway --config {file} run` runs this one"
+            "quickstart generates its own configuration in --data-dir; to run your file, use `weida-gateway --config {file} run`"
         ));
         return USAGE;
     }
+    let signals = match catch_signals() {
+        Ok(signals) => signals,
+        Err(error) => {
+            return terminal::fail_with(format!("failed to install signal handlers: {error}"));
+        }
+    };
     let (config, path) = match prepare(arguments) {
         Ok(prepared) => prepared,
         Err(code) => return code,
     };
-    // The screen belongs to what can be tried; `--log info` shows the rest.
+    // Keep the instructions on the screen; `--log info` shows the rest.
     let mut telemetry = config.telemetry.clone();
     if !arguments.json {
-        SHOWN.clone_into(&mut telemetry.level);
+        LOG_FILTER.clone_into(&mut telemetry.level);
     }
     if let Err(code) = common.start_logging(&telemetry) {
         return code;
@@ -122,35 +136,58 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         Ok(runtime) => runtime,
         Err(code) => return code,
     };
-    to_end(runtime, serve(config, &path, arguments))
+    to_end(runtime, serve(config, &path, arguments, signals))
 }
 
-/// Writes what is missing in the folder and reads it back.
+/// Catches SIGINT and SIGTERM from now on, so that a signal does not kill the process before the supervisor handles them.
+fn catch_signals() -> std::io::Result<[Signal; 2]> {
+    // Signal handlers are process-wide and outlive this runtime.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _guard = runtime.enter();
+    Ok([
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    ])
+}
+
+/// Generates the configuration, unless the user has edited it, and loads it.
 fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
     let folder = &arguments.data_dir;
     let path = folder.join("gateway.toml");
-    let io = |error: &std::io::Error| {
-        terminal::fail_with(format!("{}: {error}", path.display()));
-        FAILED
+    let io = |error: std::io::Error| {
+        terminal::fail_with(format!(
+            "failed to set up {}: {error}; choose another directory with --data-dir",
+            path.display()
+        ))
     };
-    identity::make_folder(folder).map_err(|error| io(&error))?;
-    // Ports are looked for when there is something to write only.
-    let written = !path.exists()
-        && file::write_new(&path, &arguments.addresses()).map_err(|error| io(&error))?;
+    identity::make_folder(folder).map_err(io)?;
     let input = Input::from_process(path.clone());
+    let socket = admin_place(&input).socket.filter(|_| path.exists());
+    if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
+        return Err(terminal::fail_with(format!(
+            "another gateway is using {}; stop it, or choose another directory with --data-dir",
+            folder.display()
+        )));
+    }
+    let is_edited = file::is_edited(&path).map_err(io)?;
+    if !is_edited {
+        file::write(folder, &path, &arguments.file_options()).map_err(io)?;
+    }
     let (config, report) = load(&input).map_err(|report| {
         terminal::report(&report);
         INVALID
     })?;
     terminal::report(&report);
-    if !written {
-        still_there(&config, arguments, &path)?;
+    if is_edited {
+        check_edited(&config, arguments, &path)?;
     }
     Ok((config, path))
 }
 
-/// A file of an earlier start is run as it stands; addresses that say something else are not dropped in silence.
-fn still_there(config: &Config, arguments: &Arguments, path: &Path) -> Result<(), u8> {
+/// Rejects an edited configuration that contradicts the arguments or needs a port that is in use.
+fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(), u8> {
     let bound = |protocol: &str| {
         config
             .listen
@@ -172,7 +209,7 @@ fn still_there(config: &Config, arguments: &Arguments, path: &Path) -> Result<()
         if wanted.is_some() && wanted != has {
             let has = has.map_or_else(|| "none".to_owned(), |it| it.to_string());
             terminal::fail_with(format!(
-                "{} is there already and says {has}; edit it, or leave {flag} out",
+                "{flag} conflicts with the address in {} ({has}); change the file or omit {flag}",
                 path.display()
             ));
             return Err(FAILED);
@@ -180,13 +217,13 @@ fn still_there(config: &Config, arguments: &Arguments, path: &Path) -> Result<()
     }
     if arguments.nats.is_some() && config.brokers.iter().all(|it| it.nats().is_none()) {
         return Err(terminal::fail_with(format!(
-            "{} is there already and names no NATS server; name another --data-dir, or leave --nats out",
+            "{} has no NATS broker; delete the file to regenerate it, or omit --nats",
             path.display()
         )));
     }
     if let Some(at) = ports::taken(config).first() {
         terminal::fail_with(format!(
-            "{} says {at}, and another program has that port, perhaps a quickstart that still runs: end it, change `bind` in the file, or delete the folder to begin anew at free ports",
+            "{at} is already in use; stop the program that uses it, change `bind` in {}, or delete the file to regenerate it with free ports",
             path.display()
         ));
         return Err(FAILED);
@@ -194,70 +231,91 @@ fn still_there(config: &Config, arguments: &Arguments, path: &Path) -> Result<()
     Ok(())
 }
 
-async fn serve(config: Config, path: &Path, arguments: &Arguments) -> u8 {
+async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: [Signal; 2]) -> u8 {
     let stop = CancellationToken::new();
     let ended = CancellationToken::new();
-    let (tell, told) = oneshot::channel();
+    let (on_start, started) = oneshot::channel();
     let gateway = async {
         let report = supervisor::start(config, stop.clone(), move |started: Started| {
             // The receiver lives until the gateway ends.
-            let _: Result<(), Started> = tell.send(started);
+            let _: Result<(), Started> = on_start.send(started);
         })
         .await;
         ended.cancel();
         report
     };
     let front = async {
-        // An error here means that the gateway did not start; it says so itself.
-        let Ok(started) = told.await else { return OK };
+        // If the gateway fails to start, it reports the error itself.
+        let Ok(started) = started.await else {
+            return OK;
+        };
+        let mut signals = signals.iter_mut();
+        if signals.any(|signal| signal.recv().now_or_never().is_some()) {
+            stop.cancel();
+            return OK;
+        }
         let places = Places::of(&started, path, arguments.nats);
-        let code = announce(&places, arguments).await;
+        let code = match arguments.demo {
+            true => {
+                let demo = Box::pin(run_demo(&started, &places, arguments));
+                ended.run_until_cancelled(demo).await.unwrap_or(OK)
+            }
+            false => announce(&places, None, arguments),
+        };
         if code != OK {
             stop.cancel();
-        } else if arguments.demo && !arguments.json {
-            // It ends with the gateway, whoever notices first.
-            tokio::select! {
-                () = ended.cancelled() => {}
-                _cut = demo::flow(&places.doors) => {}
-            }
         }
         code
     };
     let (report, code) = tokio::join!(gateway, front);
-    finish(&report).max(code)
+    match report.exit {
+        // Abandoning a few demo messages, for example in a paused route, is not a failure.
+        Exit::DrainExpired if arguments.demo => code,
+        _ => finish(&report).max(code),
+    }
 }
 
-/// Says what can be tried, after trying it itself when asked to.
-async fn announce(places: &Places, arguments: &Arguments) -> u8 {
-    let mut crossed = None;
-    if arguments.demo {
-        match demo::run(&places.doors).await {
-            Ok(messages) => crossed = Some(messages),
-            Err(error) => return terminal::fail(&error),
+/// Runs the demo. Returns only if it fails, with the exit code.
+async fn run_demo(started: &Started, places: &Places, arguments: &Arguments) -> u8 {
+    let Some(demo) = Demo::new(&places.endpoints, Arc::clone(&started.state)) else {
+        return terminal::fail_with(format!(
+            "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or omit --demo",
+            places.config.display()
+        ));
+    };
+    started.access.allow_local_dashboard();
+    let output = async {
+        let code = announce(places, Some(&demo.samples().await), arguments);
+        if code != OK {
+            return code;
         }
-    }
-    if arguments.json {
-        let mut line = places.to_json();
-        if let Some(messages) = &crossed {
-            line["demo"] = messages.iter().map(demo::Crossed::to_json).collect();
+        if arguments.json {
+            return std::future::pending().await;
         }
-        return terminal::out(line);
+        match demo.print_progress().await {}
+    };
+    tokio::select! {
+        error = demo.run() => terminal::fail(&error),
+        code = output => code,
     }
-    for message in crossed.iter().flatten() {
-        terminal::out(message);
-    }
-    if crossed.is_some() && arguments.nats.is_none() {
-        terminal::out(
-            "NATS needs a server: `--nats HOST:4222` with another `--data-dir` takes yours into the demo\n",
-        );
-    }
-    terminal::out(places.to_text())
 }
 
-/// Addresses as a person or script on this machine reaches them.
+/// Prints the addresses, the demo's first messages and commands to try.
+fn announce(places: &Places, samples: Option<&[Sample<'_>]>, arguments: &Arguments) -> u8 {
+    if !arguments.json {
+        return terminal::out(places.to_text(samples));
+    }
+    let mut line = places.to_json();
+    if let Some(samples) = samples {
+        line["demo"] = samples.iter().map(Sample::to_json).collect();
+    }
+    terminal::out(line)
+}
+
+/// The gateway's addresses, as a client on this machine reaches them.
 struct Places {
     fingerprint: String,
-    doors: demo::Doors,
+    endpoints: Endpoints,
     admin: SocketAddr,
     config: PathBuf,
 }
@@ -271,7 +329,7 @@ impl Places {
         let bound = |protocol: &str| found(protocol).unwrap_or(loopback(0));
         Self {
             fingerprint: started.fingerprint.to_string(),
-            doors: demo::Doors {
+            endpoints: Endpoints {
                 mqtt: bound("mqtt"),
                 weida: format!("weida://{}@{}", started.fingerprint, bound("weida")),
                 amqp: found("amqp10"),
@@ -284,13 +342,13 @@ impl Places {
     }
 
     fn to_json(&self) -> serde_json::Value {
-        let demo::Doors {
+        let Endpoints {
             mqtt,
             weida,
             amqp,
             zmq,
             ..
-        } = &self.doors;
+        } = &self.endpoints;
         serde_json::json!({
             "schema": 1,
             "fingerprint": self.fingerprint,
@@ -306,36 +364,49 @@ impl Places {
         })
     }
 
-    fn to_text(&self) -> String {
-        let demo::Doors {
+    fn to_text(&self, samples: Option<&[Sample<'_>]>) -> String {
+        let Endpoints {
             mqtt,
             weida,
             amqp,
             zmq,
-            ..
-        } = &self.doors;
+            nats,
+        } = &self.endpoints;
         let client = format!("-h {} -p {}", mqtt.ip(), mqtt.port());
         let mut others = String::new();
-        for (name, door) in [("AMQP 1.0", amqp), ("ZeroMQ", zmq)] {
-            if let Some(door) = door {
-                others += &format!("  {name:<9} {door}\n");
+        for (name, address) in [("AMQP 1.0", amqp), ("ZeroMQ", zmq)] {
+            if let Some(address) = address {
+                others += &format!("  {name:<10} {address}\n");
+            }
+        }
+        let (mut demo, mut filter) = (String::new(), "plant.#");
+        if let Some(samples) = samples {
+            // Leaves out the demo's own messages.
+            filter = "plant.7.#";
+            demo += "\nDemo messages are flowing through these routes. Open the dashboard to watch them.\n\n";
+            for sample in samples {
+                demo += &format!("  {sample}\n");
+            }
+            if nats.is_none() {
+                demo += "\nTo include a NATS server, restart with --nats HOST:4222.\n";
             }
         }
         format!(
-            "weida-gateway {version} is running; stop it with Ctrl-C
+            "weida-gateway {version} is running. Press Ctrl-C to stop it.
 
-  page      http://{admin}/
-  MQTT      {mqtt}
-  weida     {weida}
-{others}  config    {config}
+  Dashboard  http://{admin}/
+  MQTT       {mqtt}
+{others}  weida      {weida}
+  Config     {config}
+{demo}
+To send your own messages, run each command in its own terminal. They need the Mosquitto
+clients and the weida command (cargo install --path weida/runtime).
 
-A message from MQTT to weida, in two other terminals; `cargo install --path weida/runtime` brings the command `weida`:
-
-  weida sub --filter 'plant.#' '{weida}/mqtt'
+  # MQTT to weida
+  weida sub --filter '{filter}' '{weida}/mqtt'
   mosquitto_pub {client} -t plant/7/temp -m 21.5 -q 1
 
-and one from weida to MQTT:
-
+  # weida to MQTT
   mosquitto_sub {client} -t 'cmd/#' -v
   echo open | weida send --topic cmd.7.open '{weida}/to-mqtt'
 ",
@@ -346,7 +417,7 @@ and one from weida to MQTT:
     }
 }
 
-/// Where everything is bound, loopback reaches it.
+/// Replaces a wildcard address with loopback.
 fn reachable(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(match address {
@@ -364,7 +435,7 @@ mod tests {
     fn places() -> Places {
         Places {
             fingerprint: "sha256:ab".into(),
-            doors: demo::Doors {
+            endpoints: Endpoints {
                 mqtt: loopback(1),
                 weida: "weida://sha256:ab@127.0.0.1:2".into(),
                 amqp: Some(loopback(4)),
@@ -387,20 +458,19 @@ mod tests {
 
     #[test]
     fn people_get_commands_with_the_real_ports() {
-        let text = places().to_text();
+        let text = places().to_text(None);
         assert!(text.contains("mosquitto_pub -h 127.0.0.1 -p 1 -t plant/7/temp"));
         assert!(text.contains("weida sub --filter 'plant.#' 'weida://sha256:ab@127.0.0.1:2/mqtt'"));
-        assert!(text.contains("AMQP 1.0  127.0.0.1:4\n") && !text.contains("ZeroMQ"));
+        assert!(text.contains("AMQP 1.0   127.0.0.1:4\n") && !text.contains("ZeroMQ"));
     }
 
-    /// Somebody who tries the gateway has a broker, and that has the usual port.
     #[test]
     fn a_port_that_is_taken_is_passed_by() {
         let others = [1883, 1884];
         let is_free = |at: SocketAddr| !others.contains(&at.port());
-        assert_eq!(usual(1883, "MQTT", is_free), loopback(1885));
-        assert_eq!(usual(7443, "weida", is_free), loopback(7443));
-        assert_eq!(usual(1883, "MQTT", |_| false), loopback(0));
+        assert_eq!(free_port(1883, "MQTT", is_free), loopback(1885));
+        assert_eq!(free_port(7443, "weida", is_free), loopback(7443));
+        assert_eq!(free_port(1883, "MQTT", |_| false), loopback(0));
     }
 
     #[test]

@@ -1,64 +1,76 @@
-//! The smallest AMQP 1.0 client that can show a message: a connection with one link, one way or the other.
+//! A minimal AMQP 1.0 client for the demo: one connection with one link.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Close, DecodeError, Decoded, DeliveryState, Disposition, Flow, FrameError,
-    Header, Message, Open, Performative, Role, Section, Source, Target, Transfer, decode_frame,
+    Attach, Begin, DecodeError, Decoded, DeliveryState, Disposition, Flow, FrameError, Header,
+    Message, Open, Performative, Role, Section, Source, Target, Transfer, decode_frame,
+    encode_empty,
 };
 
 const HANDLE: u32 = 0;
-/// Messages that may come before more are asked for.
+/// The link credit that a receiver grants, and the session window.
 const CREDIT: u32 = 100;
-/// Largest frame that is read.
+/// The largest frame that is read.
 const FRAME_BYTES: usize = 1 << 20;
+/// The heartbeat interval, unless the server asks for a shorter one.
+const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// One connection with its link.
 pub(super) struct Link {
     stream: TcpStream,
-    received: BytesMut,
-    /// Deliveries on the link so far.
-    moved: u32,
-    /// How many more the server takes.
+    input: BytesMut,
+    /// Encoded frames that are not written yet.
+    output: BytesMut,
+    last_sent: Instant,
+    /// The longest time between two frames. The server closes a connection that stays silent (AMQP 1.0 §2.4.5).
+    heartbeat: Duration,
+    delivery_count: u32,
+    /// How many more messages a sender may send.
     credit: u32,
     next_incoming: u32,
 }
 
-/// Why the client could not go on.
+/// Why the connection failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LinkError {
-    /// The connection failed or ended.
-    #[error("the connection failed")]
+pub(super) enum Error {
+    #[error("AMQP connection failed: {0}")]
     Io(#[from] io::Error),
-    /// The server sent no frame.
-    #[error("the server broke the protocol")]
+    #[error("the gateway closed the AMQP connection")]
+    Closed,
+    #[error("invalid AMQP frame from the gateway: {0}")]
     Frame(#[from] FrameError),
-    /// The server sent a frame that says nothing.
-    #[error("the server broke the protocol")]
+    #[error("invalid AMQP frame from the gateway: {0}")]
     Decode(#[from] DecodeError),
-    /// The server said no.
-    #[error("the server refused: {0}")]
-    Refused(String),
+    #[error("the gateway closed the AMQP link: {0}")]
+    Rejected(String),
 }
 
 impl Link {
-    /// Sends messages to an address.
-    pub(super) async fn to(server: SocketAddr, address: &str) -> Result<Self, LinkError> {
+    /// Attaches a link that sends to `address`.
+    pub(super) async fn sender(server: SocketAddr, id: &str, address: &str) -> Result<Self, Error> {
         let attach = Attach {
             source: Some(Source::default()),
             target: Some(Target::node(Some(address))),
             initial_delivery_count: Some(0),
             ..Attach::new("demo-to", HANDLE, Role::Sender)
         };
-        Self::connect(server, "demo-sender", attach).await
+        Self::connect(server, id, attach).await
     }
 
-    /// Receives what an address has.
-    pub(super) async fn from(server: SocketAddr, address: &str) -> Result<Self, LinkError> {
+    /// Attaches a link that receives from `address`.
+    pub(super) async fn receiver(
+        server: SocketAddr,
+        id: &str,
+        address: &str,
+    ) -> Result<Self, Error> {
         let source = Source {
             address: Some(address.into()),
             ..Source::default()
@@ -68,24 +80,27 @@ impl Link {
             target: Some(Target::node(None)),
             ..Attach::new("demo-from", HANDLE, Role::Receiver)
         };
-        let mut link = Self::connect(server, "demo-receiver", attach).await?;
-        link.ask_for_more().await?;
+        let mut link = Self::connect(server, id, attach).await?;
+        link.grant_credit().await?;
         Ok(link)
     }
 
-    async fn connect(server: SocketAddr, id: &str, attach: Attach) -> Result<Self, LinkError> {
+    async fn connect(server: SocketAddr, id: &str, attach: Attach) -> Result<Self, Error> {
         let mut link = Self {
             stream: TcpStream::connect(server).await?,
-            received: BytesMut::new(),
-            moved: 0,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            last_sent: Instant::now(),
+            heartbeat: HEARTBEAT,
+            delivery_count: 0,
             credit: 0,
             next_incoming: 0,
         };
         link.stream.write_all(Header::Amqp.as_bytes()).await?;
-        while Header::take(&mut link.received)?.is_none() {
+        while Header::take(&mut link.input)?.is_none() {
             link.read().await?;
         }
-        link.say(&Performative::Open(Open::new(id)), &[]).await?;
+        link.write(&Performative::Open(Open::new(id)), &[]).await?;
         let begin = Begin {
             remote_channel: None,
             next_outgoing_id: 0,
@@ -93,14 +108,21 @@ impl Link {
             outgoing_window: CREDIT,
             handle_max: HANDLE,
         };
-        link.say(&Performative::Begin(begin), &[]).await?;
-        link.say(&Performative::Attach(Box::new(attach)), &[])
+        link.write(&Performative::Begin(begin), &[]).await?;
+        link.write(&Performative::Attach(Box::new(attach)), &[])
             .await?;
         loop {
             match link.next().await? {
+                (Performative::Open(open), _) => {
+                    if let Some(millis @ 1..) = open.idle_timeout_millis {
+                        link.heartbeat = HEARTBEAT.min(Duration::from_millis(millis.into()) / 2);
+                    }
+                }
                 (Performative::Begin(begin), _) => link.next_incoming = begin.next_outgoing_id,
-                // A refused link has no such end, and is detached next.
-                (Performative::Attach(it), _) if it.source.is_some() && it.target.is_some() => {
+                // A rejected link lacks its source or target, and a detach follows.
+                (Performative::Attach(attach), _)
+                    if attach.source.is_some() && attach.target.is_some() =>
+                {
                     return Ok(link);
                 }
                 _ => {}
@@ -108,17 +130,13 @@ impl Link {
         }
     }
 
-    /// Sends a message that nobody acknowledges; whether it arrived, the other side says.
-    pub(super) async fn send(&mut self, subject: &str, payload: &[u8]) -> Result<(), LinkError> {
+    /// Waits for link credit and sends a pre-settled message.
+    pub(super) async fn send(&mut self, subject: &str, payload: &str) -> Result<(), Error> {
         while self.credit == 0 {
-            if let (Performative::Flow(flow), _) = self.next().await? {
-                let sent = self.moved.wrapping_sub(flow.delivery_count.unwrap_or(0));
-                let credit = flow.link_credit.unwrap_or(0);
-                self.credit = credit.saturating_sub(sent);
-            }
+            self.next().await?;
         }
         let mut message = Message {
-            body: vec![Section::Data(Bytes::copy_from_slice(payload))],
+            body: vec![Section::Data(Bytes::copy_from_slice(payload.as_bytes()))],
             ..Message::default()
         };
         message.properties.subject = Some(subject.into());
@@ -126,29 +144,29 @@ impl Link {
         message.encode(&mut bytes);
         let transfer = Transfer {
             handle: HANDLE,
-            delivery_id: Some(self.moved),
-            delivery_tag: Some(Bytes::copy_from_slice(&self.moved.to_be_bytes())),
+            delivery_id: Some(self.delivery_count),
+            delivery_tag: Some(Bytes::copy_from_slice(&self.delivery_count.to_be_bytes())),
             settled: Some(true),
             ..Transfer::default()
         };
-        self.moved = self.moved.wrapping_add(1);
+        self.delivery_count = self.delivery_count.wrapping_add(1);
         self.credit -= 1;
-        self.say(&Performative::Transfer(transfer), &bytes).await
+        self.write(&Performative::Transfer(transfer), &bytes).await
     }
 
-    /// Subject and payload of the next message.
-    pub(super) async fn next_message(&mut self) -> Result<(String, String), LinkError> {
+    /// Receives and accepts the next message.
+    pub(super) async fn recv(&mut self) -> Result<super::Message, Error> {
         loop {
             let (Performative::Transfer(transfer), payload) = self.next().await? else {
                 continue;
             };
             self.next_incoming = self.next_incoming.wrapping_add(1);
-            self.moved = self.moved.wrapping_add(1);
+            self.delivery_count = self.delivery_count.wrapping_add(1);
             if let (Some(id), false) = (transfer.delivery_id, transfer.settled == Some(true)) {
                 self.accept(id).await?;
             }
-            if self.moved.is_multiple_of(CREDIT / 2) {
-                self.ask_for_more().await?;
+            if self.delivery_count.is_multiple_of(CREDIT / 2) {
+                self.grant_credit().await?;
             }
             let message = Message::decode(&payload)?;
             let subject = message.properties.subject.unwrap_or_default().into();
@@ -156,19 +174,21 @@ impl Link {
                 Some(Section::Data(body)) => String::from_utf8_lossy(body).into_owned(),
                 _ => String::new(),
             };
-            return Ok((subject, body));
+            return Ok(super::Message {
+                topic: subject,
+                payload: body,
+            });
         }
     }
 
-    /// Says goodbye, and waits until it was heard: a connection that is only dropped can take its last words with it.
-    pub(super) async fn close(mut self) {
-        let goodbye = Performative::Close(Close { error: None });
-        if self.say(&goodbye, &[]).await.is_ok() {
-            while self.next().await.is_ok() {}
+    /// Keeps an otherwise unused connection alive until it fails. Cancel safe.
+    pub(super) async fn keep_alive(&mut self) -> Result<Infallible, Error> {
+        loop {
+            self.next().await?;
         }
     }
 
-    async fn accept(&mut self, delivery: u32) -> Result<(), LinkError> {
+    async fn accept(&mut self, delivery: u32) -> Result<(), Error> {
         let accepted = Disposition {
             role: Role::Receiver,
             first: delivery,
@@ -176,53 +196,79 @@ impl Link {
             settled: true,
             state: Some(DeliveryState::Accepted),
         };
-        self.say(&Performative::Disposition(accepted), &[]).await
+        self.write(&Performative::Disposition(accepted), &[]).await
     }
 
-    async fn ask_for_more(&mut self) -> Result<(), LinkError> {
+    async fn grant_credit(&mut self) -> Result<(), Error> {
         let flow = Flow {
             next_incoming_id: Some(self.next_incoming),
             incoming_window: CREDIT,
             outgoing_window: CREDIT,
             handle: Some(HANDLE),
-            delivery_count: Some(self.moved),
+            delivery_count: Some(self.delivery_count),
             link_credit: Some(CREDIT),
             ..Flow::default()
         };
-        self.say(&Performative::Flow(flow), &[]).await
+        self.write(&Performative::Flow(flow), &[]).await
     }
 
-    async fn say(&mut self, what: &Performative, payload: &[u8]) -> Result<(), LinkError> {
-        let mut bytes = BytesMut::new();
-        what.encode(0, payload, &mut bytes);
-        self.stream.write_all(&bytes).await?;
-        Ok(())
+    async fn write(&mut self, performative: &Performative, payload: &[u8]) -> Result<(), Error> {
+        performative.encode(0, payload, &mut self.output);
+        self.flush().await
     }
 
-    /// What the server says next; an error when it ends the link, the session or the connection. Safe to drop: what was read stays.
-    async fn next(&mut self) -> Result<(Performative, Bytes), LinkError> {
+    async fn flush(&mut self) -> Result<(), Error> {
+        self.last_sent = Instant::now();
+        Ok(self.stream.write_all_buf(&mut self.output).await?)
+    }
+
+    /// Reads the next performative and applies link credit. Cancel safe.
+    async fn next(&mut self) -> Result<(Performative, Bytes), Error> {
         loop {
-            match decode_frame(&mut self.received, FRAME_BYTES)? {
-                // Nothing but a sign of life.
+            match decode_frame(&mut self.input, FRAME_BYTES)? {
+                // A heartbeat.
                 Decoded::Frame(frame) if frame.body.is_empty() => {}
                 Decoded::Frame(frame) => {
-                    let (what, payload) = Performative::decode(&frame.body)?;
-                    return match what {
-                        Performative::Detach(_) | Performative::End(_) | Performative::Close(_) => {
-                            Err(LinkError::Refused(format!("{what:?}")))
+                    let (performative, payload) = Performative::decode(&frame.body)?;
+                    let error = match &performative {
+                        Performative::Detach(detach) => &detach.error,
+                        Performative::End(end) => &end.error,
+                        Performative::Close(close) => &close.error,
+                        Performative::Flow(flow) => {
+                            self.update_credit(flow);
+                            return Ok((performative, payload));
                         }
-                        _ => Ok((what, payload)),
+                        _ => return Ok((performative, payload)),
                     };
+                    let error = error.as_ref().map(|error| error.condition.to_string());
+                    return Err(error.map_or(Error::Closed, Error::Rejected));
                 }
                 Decoded::More(_) => self.read().await?,
             }
         }
     }
 
-    async fn read(&mut self) -> Result<(), LinkError> {
-        match self.stream.read_buf(&mut self.received).await? {
-            0 => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            _ => Ok(()),
+    /// Applies the credit in a flow frame (AMQP 1.0 §2.6.7). A frame for the session alone has none.
+    fn update_credit(&mut self, flow: &Flow) {
+        if let Some(credit) = flow.link_credit {
+            let in_flight = self
+                .delivery_count
+                .wrapping_sub(flow.delivery_count.unwrap_or(0));
+            self.credit = credit.saturating_sub(in_flight);
+        }
+    }
+
+    /// Reads more input, or sends a heartbeat if one is due first.
+    async fn read(&mut self) -> Result<(), Error> {
+        tokio::select! {
+            read = self.stream.read_buf(&mut self.input) => match read? {
+                0 => Err(Error::Closed),
+                _ => Ok(()),
+            },
+            () = sleep_until(self.last_sent + self.heartbeat) => {
+                encode_empty(&mut self.output);
+                self.flush().await
+            }
         }
     }
 }

@@ -1,49 +1,67 @@
-//! The configuration that a quickstart writes: complete, commented, and spelling out what it allows.
+//! The configuration file that `quickstart` generates.
+//!
+//! The last line is a checksum of the rest. While it matches, the user has not edited the file and `quickstart` may
+//! replace it.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Where it listens.
+use sha2::{Digest as _, Sha256};
+
+const CHECKSUM_PREFIX: &str = "# Checksum, used by quickstart to detect edits: ";
+
+/// The variable parts of the file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Addresses {
+pub(super) struct Options {
     pub(super) mqtt: SocketAddr,
     pub(super) weida: SocketAddr,
     pub(super) admin: SocketAddr,
-    /// With listeners and routes for the other protocols that the demo speaks.
+    /// Adds the listeners and routes of the demo.
     pub(super) demo: bool,
-    /// With a route to this server.
+    /// Adds a route to this NATS server.
     pub(super) nats: Option<SocketAddr>,
 }
 
-/// Writes the file unless one is there; says whether it did.
-pub(super) fn write_new(path: &Path, addresses: &Addresses) -> std::io::Result<bool> {
-    let mut file = match std::fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(path)
-    {
-        Ok(file) => file,
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return Ok(false),
-        Err(error) => return Err(error),
+/// Returns whether a file exists at `path` that is not exactly as `quickstart` generated it.
+pub(super) fn is_edited(path: &Path) -> io::Result<bool> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        read => read?,
     };
-    file.write_all(text(addresses).as_bytes())?;
-    file.sync_all()?;
-    Ok(true)
+    let text = String::from_utf8_lossy(&bytes);
+    let parts = text.rsplit_once(CHECKSUM_PREFIX);
+    Ok(parts.is_none_or(|(body, _)| with_checksum(body) != text))
 }
 
-/// The system chooses the ports: nobody's RabbitMQ is in the way.
+/// Creates or atomically replaces the file at `path`, which is in `folder`.
+pub(super) fn write(folder: &Path, path: &Path, options: &Options) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(folder)?;
+    file.write_all(with_checksum(&text(options)).as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}
+
+fn with_checksum(body: &str) -> String {
+    let digest: [u8; 32] = Sha256::digest(body).into();
+    let [a, b, c, d, ..] = digest;
+    let checksum = u32::from_be_bytes([a, b, c, d]);
+    format!("{body}{CHECKSUM_PREFIX}{checksum:08x}\n")
+}
+
 const DEMO_LISTENERS: &str = r##"
+# Port 0 picks a free port at each start. `weida-gateway --config THIS_FILE status` shows it.
 [[listen]]
 name = "amqp"
 protocol = "amqp10"                # AMQP 1.0
-bind = "127.0.0.1:0"               # a free port at each start; `weida-gateway --config THIS_FILE status` says which
+bind = "127.0.0.1:0"
 auth = ["anonymous"]
 max_sessions = 16
 
 [[listen]]
 name = "zmq"
-protocol = "zmq"                   # a ZeroMQ publisher
+protocol = "zmq"                   # a ZeroMQ PUB socket
 bind = "tcp://127.0.0.1:0"
 pattern = "pub"
 auth = ["anonymous"]
@@ -51,21 +69,24 @@ max_sessions = 16
 "##;
 
 const DEMO_ROUTES: &str = r##"
-[[route]]                          # AMQP clients that receive from /jobs share these: each goes to one of them, and waits until one is there
+# A work queue: each message goes to one of the AMQP receivers attached to /jobs.
+[[route]]
 name = "mqtt-to-amqp"
 from = { listen = "mqtt", filter = "jobs/#" }
 to = { listen = "amqp", address = "/jobs" }
 delivery = "at-most-once"
 
-[[route]]                          # what they send to /to-mqtt with subject cmd.7.open is published as cmd/7/open
+# An AMQP message sent to /to-mqtt with subject cmd.7.open is published to cmd/7/open.
+[[route]]
 name = "amqp-to-mqtt"
 from = { listen = "amqp", address = "/to-mqtt" }
 to = { listen = "mqtt", topic = "{topic}", qos = 1 }
 delivery = "at-most-once"
 
-[[route]]                          # ZeroMQ subscribers hear everything: a frame with the topic, one with the payload
+# ZeroMQ subscribers receive two frames: the topic and the payload.
+[[route]]
 name = "mqtt-to-zmq"
-from = { listen = "mqtt", filter = "#" }
+from = { listen = "mqtt", filter = "prices/#" }
 to = { socket = "zmq" }
 delivery = "at-most-once"
 "##;
@@ -80,87 +101,97 @@ subscribe = ["/jobs"]
 [[grant]]
 who = ["anonymous"]
 listen = "zmq"
-subscribe = [""]
+subscribe = [""]                   # the empty prefix matches every topic
 "##;
 
 fn to_nats(server: SocketAddr) -> String {
     format!(
         r#"
-[[broker]]                         # it stays as it is: the gateway is one more client of it
+# The gateway connects to this server as an ordinary client.
+[[broker]]
 name = "nats"
 protocol = "nats"
 url = "nats://{server}"
 
-[[route]]                          # topic demo/from-mqtt is the subject demo.from-mqtt there
+# The MQTT topic demo/from-mqtt becomes the NATS subject demo.from-mqtt.
+[[route]]
 name = "mqtt-to-nats"
 from = {{ listen = "mqtt", filter = "demo/#" }}
 to = {{ broker = "nats", subject = "{{topic}}" }}
 delivery = "at-most-once"
-overflow = "drop-newest"           # a server that is away holds up nobody
+overflow = "drop-newest"           # do not block MQTT publishers while NATS is down
 "#
     )
 }
 
-fn text(addresses: &Addresses) -> String {
-    let Addresses {
+fn text(options: &Options) -> String {
+    let Options {
         mqtt,
         weida,
         admin,
         demo,
         nats,
-    } = addresses;
+    } = options;
     let nats = nats.map(to_nats).unwrap_or_default();
-    let [listeners, routes, grants] = match demo {
-        true => [DEMO_LISTENERS, DEMO_ROUTES, DEMO_GRANTS],
-        false => [""; 3],
+    let [filter, drain_timeout, listeners, routes, grants] = match demo {
+        true => ["plant/#", "1s", DEMO_LISTENERS, DEMO_ROUTES, DEMO_GRANTS],
+        false => ["#", "8s", "", "", ""],
     };
     format!(
-        r##"# Written by `weida-gateway quickstart`; yours to edit. The next quickstart in this folder runs it as it stands,
-# and so does `weida-gateway --config THIS_FILE run`. `check` instead of `run` says what is wrong with it.
+        r##"# Generated by `weida-gateway quickstart`, which regenerates this file at each start until you
+# edit it. After that, quickstart uses your version.
+#
+# Validate it:  weida-gateway --config THIS_FILE check
+# Run it:       weida-gateway --config THIS_FILE run
 
 [gateway]
-name = "quickstart"                # label in logs and metrics; not an identity
-data_dir = "."                     # the key of this gateway lies here, beside this file
-drain_timeout = "8s"               # bound of a stop: finish what is in flight, tell the clients, end
+name = "quickstart"                # shown in logs, metrics and the dashboard
+data_dir = "."                     # relative to this file
+drain_timeout = "{drain_timeout}"               # time to finish in-flight messages at shutdown
 
-[identity]                         # the only thing weida peers see of this gateway
-key_file = "identity.key"          # made with mode 0600 on the first start; whoever has it is this gateway
-trust = []                         # nobody's key is listed: the grants below decide
+# weida peers identify the gateway by the fingerprint of this key.
+[identity]
+key_file = "identity.key"          # created at the first start; keep it secret
+trust = []                         # any peer may connect; the grants below limit what it can do
 
-# ---- what is served -------------------------------------------------------------------------
+# ---- Listeners: where clients connect ---------------------------------------------------------
 
+# Anyone who can reach this address can connect. To require a login, set auth = ["password"] and
+# add a [[credential]]. On an address other than loopback, also add `tls`.
 [[listen]]
 name = "mqtt"
 protocol = "mqtt"                  # MQTT 3.1.1 and 5.0
 bind = "{mqtt}"
-auth = ["anonymous"]               # ANYBODY who reaches this address may connect; on loopback: this machine.
-                                   # For logins: ["password"], a [[credential]] and, beyond loopback, `tls`.
+auth = ["anonymous"]
 
 [[listen]]
 name = "weida"
 protocol = "weida"                 # QUIC, over UDP
 bind = "{weida}"
-require_client_identity = false    # peers need not prove a key: they are `anonymous` then
+require_client_identity = false    # peers need no key, and all of them count as `anonymous`
 {listeners}
-# ---- what crosses ---------------------------------------------------------------------------
+# ---- Routes: each forwards messages from a source to a destination ----------------------------
 
-[[route]]                          # MQTT topic plant/7/temp arrives at subscribers of /mqtt as topic plant.7.temp
+# The MQTT topic plant/7/temp reaches weida subscribers of /mqtt as plant.7.temp.
+[[route]]
 name = "mqtt-to-weida"
-from = {{ listen = "mqtt", filter = "#" }}
+from = {{ listen = "mqtt", filter = "{filter}" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
-delivery = "at-most-once"          # a fan-out: whoever subscribes gets a copy, nobody acknowledges
+delivery = "at-most-once"          # every subscriber gets a copy; there is no acknowledgement
 
-[[route]]                          # a push to /to-mqtt with topic cmd.7.open is published as cmd/7/open;
-name = "weida-to-mqtt"             # one without a topic is refused: it names nothing
+# A weida message pushed to /to-mqtt with topic cmd.7.open is published to cmd/7/open.
+# A message without a topic is rejected.
+[[route]]
+name = "weida-to-mqtt"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
 to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
 delivery = "at-most-once"
 ack_on = "sent"
 {routes}{nats}
-# ---- who may do what: nobody may do anything that is not granted ------------------------------
-# These grants let ANONYMOUS clients do everything there is here. That is meant for trying it out on
-# loopback; replace them before you bind another address.
+# ---- Access control: everything that is not granted is denied ---------------------------------
 
+# These grants give ANONYMOUS clients full access. Replace them before you listen on an address
+# other than loopback.
 [[grant]]
 who = ["anonymous"]
 listen = "mqtt"
@@ -173,17 +204,20 @@ listen = "weida"
 publish = ["/to-mqtt"]
 subscribe = ["/mqtt"]
 {grants}
-# ---- bounds ---------------------------------------------------------------------------------
+# ---- Limits and monitoring --------------------------------------------------------------------
 
 [limits]
 max_message_bytes = "1MiB"
 max_connections_per_ip = 256       # does not apply to loopback
 
-[admin]                            # /livez /readyz /metrics
+# The dashboard, the admin API, /livez, /readyz and /metrics.
+[admin]
 bind = "{admin}"
 
+# quickstart prints only warnings and rejected MQTT clients unless you pass `--log info`.
 [telemetry]
-log = {{ format = "text", level = "info" }}   # quickstart shows warnings and why clients are cut, unless started with `--log info`
+log = {{ format = "text", level = "info" }}
+
 "##
     )
 }
@@ -193,9 +227,9 @@ mod tests {
     use super::*;
     use crate::config::{Input, load};
 
-    fn addresses(ip: &str) -> Addresses {
+    fn options(ip: &str) -> Options {
         let at = |port: u16| SocketAddr::new(ip.parse().unwrap(), port);
-        Addresses {
+        Options {
             mqtt: at(1883),
             weida: at(7443),
             admin: "127.0.0.1:0".parse().unwrap(),
@@ -205,16 +239,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_good_and_without_warning() {
+    fn generated_file_is_valid_without_warnings() {
         let rows = [("127.0.0.1", false), ("::1", true), ("0.0.0.0", false)];
         for (ip, demo) in rows {
             let folder = tempfile::tempdir().unwrap();
             let file = folder.path().join("gateway.toml");
-            let addresses = Addresses {
+            let options = Options {
                 demo,
-                ..addresses(ip)
+                ..options(ip)
             };
-            assert!(write_new(&file, &addresses).unwrap());
+            write(folder.path(), &file, &options).unwrap();
             let input = Input {
                 file: file.clone(),
                 ..Input::default()
@@ -228,11 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_is_left_alone() {
+    fn any_change_counts_as_an_edit() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("gateway.toml");
-        std::fs::write(&file, "mine").unwrap();
-        assert!(!write_new(&file, &addresses("127.0.0.1")).unwrap());
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), "mine");
+        assert!(!is_edited(&file).unwrap());
+        write(folder.path(), &file, &options("127.0.0.1")).unwrap();
+        assert!(!is_edited(&file).unwrap());
+        let generated = std::fs::read_to_string(&file).unwrap();
+        let changed = generated.replace("1883", "1884");
+        for text in [changed, generated + "# a note\n", "mine".to_owned()] {
+            std::fs::write(&file, &text).unwrap();
+            assert!(is_edited(&file).unwrap(), "{text}");
+        }
     }
 }
