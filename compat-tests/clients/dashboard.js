@@ -1,4 +1,4 @@
-// Looks at the dashboard as a person would, in Chromium: dashboard.js URL TOKEN. Says what it saw; the first thing that is wrong ends it.
+// Looks at the dashboard as a person would, in Chromium: dashboard.js URL TOKEN DEMO_URL. Says what it saw; the first thing that is wrong ends it.
 // With WEIDA_SCREENSHOTS=FOLDER it leaves pictures there.
 "use strict";
 
@@ -7,7 +7,7 @@ const { execFileSync } = require("node:child_process");
 const fs = require("node:fs");
 const { chromium } = require("playwright-core");
 
-const [base, token] = process.argv.slice(2);
+const [base, token, demo] = process.argv.slice(2);
 const axe = fs.readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 const browserPath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium || command -v chromium-browser || command -v google-chrome"], { encoding: "utf8" }).trim();
 const pictures = process.env.WEIDA_SCREENSHOTS;
@@ -44,8 +44,8 @@ async function main() {
       if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) troubles.push(`asked for ${request.url()}`);
     });
     await page.goto(`${base}/`);
-    await page.getByLabel("Token of the admin API").fill(token);
-    await page.getByRole("button", { name: "Use it" }).click();
+    await page.getByLabel("Admin token").fill(token);
+    await page.getByRole("button", { name: "Sign in" }).click();
     await page.locator("[data-route=readings]").waitFor();
     return page;
   };
@@ -56,7 +56,7 @@ async function main() {
   const answer = await page.request.get(`${base}/api/v1/topology`, { headers: { authorization: `Bearer ${token}` } });
   const { nodes, edges } = await answer.json();
   assert.deepEqual(nodes.map((node) => node.id).sort(), ["broker:market-feed", "broker:mosquitto", "listen:devices", "weida:/archive", "weida:/commands", "weida:/readings", "weida:/ticks"]);
-  for (const node of nodes) assert.ok(await page.locator(`[data-node="${node.id}"]`).isVisible(), node.id);
+  for (const node of nodes) assert.ok(await page.locator(`[data-node="${node.id}"]`).first().isVisible(), node.id);
   for (const edge of edges) assert.ok(await page.locator(`[data-route="${edge.route}"]`).isVisible(), edge.route);
   assert.equal(await page.locator(".lines .way").count(), 2 * edges.length);
   seen(`${nodes.length} ends and ${edges.length} routes`);
@@ -83,7 +83,7 @@ async function main() {
     await keep("dark", await open("dark", 1280, 900));
   }
 
-  for (const [key, title] of [["2", "Routes"], ["3", "Brokers that are dialled"], ["4", "Sessions"], ["5", "Refusals"], ["6", "Dead letters"], ["1", "What is joined to what"]]) {
+  for (const [key, title] of [["2", "Routes"], ["3", "Brokers"], ["4", "Sessions"], ["5", "Rejections"], ["6", "Dead letters"], ["1", "Topology"]]) {
     await page.keyboard.press(key);
     await page.getByRole("heading", { name: title, exact: true }).waitFor();
     await isOpenToAll(page, title);
@@ -93,7 +93,7 @@ async function main() {
 
   // The reader is known by the key that it proved.
   await page.keyboard.press("3");
-  const peers = page.getByRole("region", { name: "Weida peers" });
+  const peers = page.getByRole("region", { name: "weida peers" });
   await peers.locator("tr", { hasText: /sha256:[0-9a-f]{12}…/ }).first().waitFor();
   await page.keyboard.press("1");
   seen("a weida peer");
@@ -114,11 +114,11 @@ async function main() {
 
   await page.keyboard.press("6");
   const letter = page.locator("tr", { hasText: /locked.7/ });
-  await letter.getByRole("button", { name: "Read" }).click();
+  await letter.getByRole("button", { name: "View" }).click();
   await page.locator("pre", { hasText: "jammed" }).waitFor();
   await page.keyboard.press("Escape");
-  await letter.getByRole("button", { name: "Send again" }).click();
-  await page.getByText("It is on its way again.").waitFor();
+  await letter.getByRole("button", { name: "Replay" }).click();
+  await page.getByText("Message queued for replay.").waitFor();
   seen("a dead letter is read and sent again");
 
   const small = await open("dark", 360, 780, 2);
@@ -138,10 +138,19 @@ async function main() {
   // As when the gateway is stopped: the page says so, and keeps what it knew.
   assert.deepEqual(troubles, []);
   await page.context().setOffline(true);
-  await page.getByText("The gateway does not answer").waitFor();
+  await page.getByText("Cannot reach the gateway").waitFor();
   await page.context().setOffline(false);
-  await page.getByText("The gateway does not answer").waitFor({ state: "hidden" });
+  await page.getByText("Cannot reach the gateway").waitFor({ state: "hidden" });
   seen("a cut, and its end");
+
+  const visitor = await browser.newPage();
+  visitor.setDefaultTimeout(PATIENCE);
+  await visitor.goto(demo);
+  await visitor.locator("[data-route=mqtt-to-amqp]").click();
+  await visitor.getByRole("button", { name: "Pause" }).click();
+  await visitor.getByRole("button", { name: "Resume" }).click();
+  await visitor.getByText("Resumed route mqtt-to-amqp.").waitFor();
+  seen("the demo's buttons work without a token");
   await browser.close();
 }
 

@@ -212,9 +212,20 @@ async fn scenario_36_the_dashboard_in_a_browser() {
     // Nobody reads the archive: what goes there is lost, and has to be seen.
     let _lost = publish(broker, "archive/7", "0.2").await;
 
+    let demo = Process::builder(bin("weida-gateway").unwrap())
+        .args(["quickstart", "--demo", "--json", "--mqtt", "127.0.0.1:0"])
+        .args(["--weida", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
+        .current_dir(folder.path())
+        .spawn()
+        .await
+        .unwrap();
+    let line = demo.line("\"schema\"", PATIENCE).await.unwrap();
+    let addresses: serde_json::Value = serde_json::from_str(&line).unwrap();
+
     let mut browser = Process::builder("node")
         .arg(script())
         .args([&format!("http://127.0.0.1:{admin}"), TOKEN])
+        .arg(addresses["admin"].as_str().unwrap())
         .env("NODE_PATH", modules())
         .spawn()
         .await

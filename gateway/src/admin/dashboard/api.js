@@ -23,7 +23,7 @@ function headers(more = {}) {
 /** What the gateway did not do, in its own words. */
 export class Problem extends Error {
   constructor(status, body) {
-    super(body?.detail ?? body?.title ?? `the gateway answered ${status}`);
+    super(body?.detail ?? body?.title ?? `The gateway returned HTTP ${status}.`);
     this.status = status;
   }
 }
@@ -39,12 +39,13 @@ async function token(reason) {
 export async function ask(path, method = "GET", signal = undefined) {
   for (;;) {
     const sent = sessionStorage.getItem(KEY);
-    const response = await fetch(path, { method, headers: headers(), signal, cache: "no-store" });
+    // With the page's `no-referrer` policy, some browsers send `Origin: null`, which the gateway treats as another site.
+    const response = await fetch(path, { method, headers: headers(), signal, cache: "no-store", referrerPolicy: "same-origin" });
     if (response.status === 401) {
       // Another answer may have brought the token meanwhile.
       if (sent !== sessionStorage.getItem(KEY)) continue;
       forgetToken();
-      if (await token(sent ? "That token is not known here." : "The gateway wants a token.")) continue;
+      if (await token(sent ? "The gateway rejected that token." : "This gateway requires an admin token.")) continue;
     }
     if (response.ok) return response.json();
     throw new Problem(response.status, await response.json().catch(() => null));

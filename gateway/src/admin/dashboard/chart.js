@@ -1,6 +1,6 @@
 // Charts in plain SVG: what comes in above the line, what goes out below it, and small lines beside numbers.
 
-import { h, s, rate, bytes } from "./dom.js";
+import { h, s, rate, bytes, words } from "./dom.js";
 
 const sum = (numbers) => numbers.reduce((all, one) => all + one, 0);
 
@@ -47,7 +47,8 @@ export function mirror({ up, down, width, height, beats, unit, isBytes, step, po
     const totals = Array.from({ length }, (_, at) => sum(series.map(({ values }) => values[values.length - length + at] ?? 0)));
     return Math.max(0, ...totals);
   });
-  const top = round(Math.max(...tops));
+  // Headroom for the labels inside the chart.
+  const top = round(Math.max(...tops) * 1.3);
   const middle = (height - bottom) / 2;
   const x = (index) => left + ((width - left - right) * index) / Math.max(1, length - 1);
   const y = (value, side) => middle + (side === 0 ? -1 : 1) * (value / top) * (middle - 0.6 * unit);
@@ -76,8 +77,8 @@ export function mirror({ up, down, width, height, beats, unit, isBytes, step, po
     return s("text", { class: "tick", x: left + (width - left - right) * share, y: height - 0.2 * unit, "text-anchor": anchor }, text);
   });
   return s("svg", { class: "chart", width, height, role: "img", "aria-label": label }, ticks, areas, times,
-    s("text", { class: "side", x: left + 0.5 * unit, y: 1.5 * unit }, "in"),
-    s("text", { class: "side", x: left + 0.5 * unit, y: height - bottom - 0.8 * unit }, "out"));
+    s("text", { class: "side", x: left + 0.5 * unit, y: 1.5 * unit }, "received"),
+    s("text", { class: "side", x: left + 0.5 * unit, y: height - bottom - 0.8 * unit }, "delivered"));
 }
 
 /** One bar of parts, as long as its sum beside the longest one. */
@@ -87,4 +88,4 @@ export function bar(parts, longest) {
     parts.map(([name, value]) => h("span", { class: `part ${name}`, "data-key": name, title: `${name.replaceAll("_", " ")}: ${value}`, style: { "flex-grow": value } })));
 }
 
-export const legend = (names) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: name }), name.replaceAll("_", " "))));
+export const legend = (names, label = words) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: name }), label(name))));

@@ -84,7 +84,7 @@ export function bytes(value) {
 
 export function time(seconds) {
   if (seconds === null || seconds === undefined) return "–";
-  if (seconds < 1) return `${(seconds * 1000).toPrecision(2).replace(/\.0$/, "")} ms`;
+  if (seconds < 1) return `${Number((seconds * 1000).toPrecision(2))} ms`;
   if (seconds < 120) return `${Math.round(seconds)} s`;
   if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
   if (seconds < 172_800) return `${Math.round(seconds / 3600)} h`;

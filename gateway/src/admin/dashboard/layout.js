@@ -1,4 +1,4 @@
-// Where everything of the picture stands: foreign ends left, routes in the middle, weida right. Numbers only, no page.
+// Geometry of the topology diagram: sources on the left, routes in the middle, destinations on the right.
 
 /** More routes than this are shown in groups. */
 const MOST = 60;
@@ -46,7 +46,7 @@ function apart(wanted, room, height) {
 
 /**
  * Boxes and lines for a picture of this width; `unit` is the size of a letter.
- * Returns `{height, boxes: [{key, x, y, w, h}], lines: [{key, box, rate, d, tip}]}`.
+ * Returns `{height, narrow, placed: Map(key => {x, y, w, h}), slots: [{key, node}], lines: [{key, box, rate, d, tip}]}`.
  */
 export function layout(nodes, boxes, width, unit) {
   const narrow = width < 34 * unit;
@@ -55,18 +55,24 @@ export function layout(nodes, boxes, width, unit) {
   const inner = narrow ? width - 2 * gap - 2 * side : Math.min(18 * unit, width - 2 * gap - 2 * side);
   const tall = (narrow ? 3.5 : 3.1) * unit;
   const room = tall + 0.75 * unit;
-  const left = nodes.filter((node) => node.kind !== "weida");
-  const right = nodes.filter((node) => node.kind === "weida");
+  // A node that is both a source and a destination has a slot on each side. An unused node is on the left.
+  const slotOf = (end) => `${end.out ? "to" : "from"} ${end.node}`;
+  const used = new Set(boxes.flatMap((box) => box.ends.map(slotOf)));
+  const slotsOn = (out) => nodes.map((node) => ({ key: slotOf({ node: node.id, out }), node }));
+  const right = slotsOn(true).filter(({ key }) => used.has(key));
+  const left = slotsOn(false).filter(({ key, node }) => used.has(key) || !right.some((slot) => slot.node === node));
+  const slots = [...left, ...right];
   const height = Math.max(boxes.length, left.length, right.length, 1) * room;
 
-  // Lines cross least when everything stands at the mean of what it is joined to; a few rounds settle it.
+  // To reduce crossings, sort routes by source, then by destination, and put each node at the mean of its routes.
   let order = boxes;
-  const at = new Map(nodes.map((node) => [node.id, (node.kind === "weida" ? right : left).indexOf(node)]));
+  const at = new Map([left, right].flatMap((column) => column.map(({ key }, index) => [key, index])));
+  const level = (box, out) => mean(box.ends.filter((end) => end.out === out).map((end) => at.get(slotOf(end)) ?? 0));
   for (let round = 0; round < 6; round += 1) {
-    order = [...order].sort((a, b) => mean(a.ends.map((end) => at.get(end.node) ?? 0)) - mean(b.ends.map((end) => at.get(end.node) ?? 0)));
-    for (const node of nodes) {
-      const places = order.flatMap((box, index) => (box.ends.some((end) => end.node === node.id) ? [index] : []));
-      at.set(node.id, places.length > 0 ? mean(places) : order.length);
+    order = [...order].sort((a, b) => level(a, false) - level(b, false) || level(a, true) - level(b, true));
+    for (const { key } of slots) {
+      const places = order.flatMap((box, index) => (box.ends.some((end) => slotOf(end) === key) ? [index] : []));
+      at.set(key, places.length > 0 ? mean(places) : order.length);
     }
   }
   const middleTop = (height - order.length * room) / 2 + room / 2;
@@ -74,9 +80,9 @@ export function layout(nodes, boxes, width, unit) {
   const put = (key, x, y, w) => placed.set(key, { key, x, y: y - tall / 2, w, h: tall });
   order.forEach((box, index) => put(box.key, (width - inner) / 2, middleTop + index * room, inner));
   for (const [column, x] of [[left, 0], [right, width - side]]) {
-    const sorted = [...column].sort((a, b) => at.get(a.id) - at.get(b.id));
-    const centres = apart(sorted.map((node) => middleTop + at.get(node.id) * room), room, height);
-    sorted.forEach((node, index) => put(node.id, x, centres[index], side));
+    const sorted = [...column].sort((a, b) => at.get(a.key) - at.get(b.key));
+    const centres = apart(sorted.map(({ key }) => middleTop + at.get(key) * room), room, height);
+    sorted.forEach(({ key }, index) => put(key, x, centres[index], side));
   }
 
   // Each end has a place of its own at its box.
@@ -86,11 +92,10 @@ export function layout(nodes, boxes, width, unit) {
     if (!ports.has(name)) ports.set(name, []);
     ports.get(name).push(other);
   };
-  const joined = order.flatMap((box) => box.ends.filter((end) => placed.has(end.node)).map((end) => ({ box, end, key: `${box.key} ${end.node} ${end.out}` })));
-  const isLeft = (id) => placed.get(id).x === 0;
+  const joined = order.flatMap((box) => box.ends.filter((end) => placed.has(slotOf(end))).map((end) => ({ box, end, key: `${box.key} ${end.node} ${end.out}` })));
   for (const { box, end, key } of joined) {
-    port(box.key, isLeft(end.node), { key, by: placed.get(end.node).y + (end.out ? 0.1 : 0) });
-    port(end.node, !isLeft(end.node), { key, by: placed.get(box.key).y + (end.out ? 0.1 : 0) });
+    port(box.key, !end.out, { key, by: placed.get(slotOf(end)).y });
+    port(slotOf(end), end.out, { key, by: placed.get(box.key).y });
   }
   const heightOf = (key, onLeft, line) => {
     const all = ports.get(`${key} ${onLeft}`).sort((a, b) => a.by - b.by);
@@ -99,15 +104,14 @@ export function layout(nodes, boxes, width, unit) {
     return box.y + box.h / 2 + (all.findIndex((it) => it.key === line) - (all.length - 1) / 2) * step;
   };
   const lines = joined.map(({ box, end, key }) => {
-    const onLeft = isLeft(end.node);
-    const [own, other] = [placed.get(box.key), placed.get(end.node)];
+    const onLeft = !end.out;
+    const [own, other] = [placed.get(box.key), placed.get(slotOf(end))];
     const here = [onLeft ? own.x : own.x + own.w, heightOf(box.key, onLeft, key)];
-    const there = [onLeft ? other.x + other.w : other.x, heightOf(end.node, !onLeft, key)];
+    const there = [onLeft ? other.x + other.w : other.x, heightOf(slotOf(end), !onLeft, key)];
     const [from, to] = end.out ? [here, there] : [there, here];
     const thick = 1.5 + Math.log10(1 + end.rate) * 1.7;
     const tip = Math.min(thick * 1.1 + 4, gap * 0.5);
-    const way = Math.sign(to[0] - from[0]);
-    const stop = to[0] - way * tip;
+    const stop = to[0] - tip;
     const bend = (stop - from[0]) * 0.5;
     const f = (number) => number.toFixed(1);
     return {
@@ -116,5 +120,5 @@ export function layout(nodes, boxes, width, unit) {
       tip: `M${f(to[0])} ${f(to[1])}L${f(stop)} ${f(to[1] - tip * 0.62)}V${f(to[1] + tip * 0.62)}Z`,
     };
   });
-  return { height, narrow, placed, lines };
+  return { height, narrow, placed, slots, lines };
 }

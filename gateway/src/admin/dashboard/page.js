@@ -12,7 +12,7 @@ const VIEWS = [
   { id: "routes", title: "Routes", lists: [], draw: routeList },
   { id: "connections", title: "Connections", lists: ["listeners", "peers"], draw: connections },
   { id: "sessions", title: "Sessions", lists: ["sessions"], draw: sessions },
-  { id: "refusals", title: "Refusals", lists: ["refusals"], draw: refusals },
+  { id: "refusals", title: "Rejections", lists: ["refusals"], draw: refusals },
   { id: "deadletters", title: "Dead letters", lists: ["deadletters"], draw: deadLetters },
 ];
 
@@ -30,10 +30,10 @@ function header() {
   return [
     h("a", { class: "brand", href: "#" }, h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }), h("h1", {}, it.name)),
     h("span", { class: `ready ${it.state}`, "data-key": "state" }, it.state),
-    h("dl", {}, [["up for", time(it.uptime_seconds)], ["version", it.version], ["configuration", `no. ${it.generation}`]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
-      h("div", { "data-key": "key" }, h("dt", {}, "key"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-act": "key", "data-name": it.fingerprint, title: "Show the whole fingerprint" }, `${finger.slice(0, 8)}…`)))),
-    h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-act": "forget" }, "Forget token"),
-      h("button", { type: "button", class: "quiet", "data-act": "theme", "aria-label": "Dark or light" }, "◐"), h("button", { type: "button", class: "quiet", "data-act": "help", "aria-label": "Keys" }, "?")),
+    h("dl", {}, [["Uptime", time(it.uptime_seconds)], ["Version", it.version], ["Config generation", String(it.generation)]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
+      h("div", { "data-key": "key" }, h("dt", {}, "Fingerprint"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-act": "key", "data-name": it.fingerprint, title: "Show the full fingerprint" }, `${finger.slice(0, 8)}…`)))),
+    h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-act": "forget" }, "Sign out"),
+      h("button", { type: "button", class: "quiet", "data-act": "theme", "aria-label": "Toggle dark mode" }, "◐"), h("button", { type: "button", class: "quiet", "data-act": "help", "aria-label": "Keyboard shortcuts" }, "?")),
   ];
 }
 
@@ -42,7 +42,7 @@ let drawing = 0;
 function draw() {
   cancelAnimationFrame(drawing);
   drawing = requestAnimationFrame(() => {
-    const off = known.onLine ? "" : "The gateway does not answer. This is how it was; the page goes on trying.";
+    const off = known.onLine ? "" : "Cannot reach the gateway. Showing the last known state while reconnecting.";
     $("offline").hidden = off === "";
     if ($("offline").textContent !== off) $("offline").textContent = off;
     if (!known.status) return;
@@ -77,7 +77,7 @@ function dialog(title, content, buttons) {
 
 onTokenWanted(async (reason) => {
   const input = h("input", { type: "password", id: "token", autocomplete: "off", autofocus: true });
-  const answer = await dialog("Token", [h("p", {}, `${reason} It stays in this tab until you close it.`), h("label", { for: "token" }, "Token of the admin API"), input], [["ok", "Use it", "main"], ["", "Cancel", ""]]);
+  const answer = await dialog("Authentication required", [h("p", {}, `${reason} The token is stored only in this browser tab.`), h("label", { for: "token" }, "Admin token"), input], [["ok", "Sign in", "main"], ["", "Cancel", ""]]);
   return answer === "ok" && input.value !== "" ? input.value : null;
 });
 
@@ -91,20 +91,20 @@ const part = encodeURIComponent;
 const sure = async (title, text, yes) => (await dialog(title, h("p", {}, text), [["yes", yes, "danger"], ["", "Cancel", ""]])) === "yes";
 
 const ACTS = {
-  pause: (name) => ask(`/api/v1/routes/${part(name)}:pause`, "POST").then(() => `${name} takes nothing more until it is resumed.`),
-  resume: (name) => ask(`/api/v1/routes/${part(name)}:resume`, "POST").then(() => `${name} goes on.`),
-  reconnect: (name) => ask(`/api/v1/brokers/${part(name)}:reconnect`, "POST").then(() => `${name} is dialled anew.`),
-  end: async (name) => (await sure("End this connection?", "Its client may come back at once; its session stays.", "End it")) && ask(`/api/v1/sessions/${part(name)}`, "DELETE").then((it) => `${it.ended} connection ended.`),
-  replay: (id) => ask(`/api/v1/deadletters/${part(id)}:replay`, "POST").then(() => "It is on its way again."),
-  "replay-all": (name) => ask(`/api/v1/deadletters:replay?route=${part(name)}`, "POST").then((it) => `${it.messages} messages are on their way again.`),
-  discard: async (id) => (await sure("Discard this message?", "Nobody can bring it back.", "Discard it")) && ask(`/api/v1/deadletters/${part(id)}`, "DELETE").then(() => "It is gone."),
+  pause: (name) => ask(`/api/v1/routes/${part(name)}:pause`, "POST").then(() => `Paused route ${name}.`),
+  resume: (name) => ask(`/api/v1/routes/${part(name)}:resume`, "POST").then(() => `Resumed route ${name}.`),
+  reconnect: (name) => ask(`/api/v1/brokers/${part(name)}:reconnect`, "POST").then(() => `Reconnecting to ${name}.`),
+  end: async (name) => (await sure("Disconnect this client?", "The client can reconnect immediately. A persistent session is kept.", "Disconnect")) && ask(`/api/v1/sessions/${part(name)}`, "DELETE").then((it) => (it.ended > 0 ? "Client disconnected." : "The client was already disconnected.")),
+  replay: (id) => ask(`/api/v1/deadletters/${part(id)}:replay`, "POST").then(() => "Message queued for replay."),
+  "replay-all": (name) => ask(`/api/v1/deadletters:replay?route=${part(name)}`, "POST").then((it) => `Messages queued for replay: ${it.messages}.`),
+  discard: async (id) => (await sure("Discard this message?", "This cannot be undone.", "Discard")) && ask(`/api/v1/deadletters/${part(id)}`, "DELETE").then(() => "Message discarded."),
   payload: async (id) => {
     const it = await ask(`/api/v1/deadletters/${part(id)}?payload=1`);
     const text = it.payload ?? it.payload_hex ?? "";
     await dialog(it.topic, [h("pre", { tabindex: "0" }, text.slice(0, 65_536)), it.meta.length > 0 && h("dl", { class: "facts" }, it.meta.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))], [["", "Close", "main"]]);
   },
-  key: (key) => dialog("Who this gateway is", [h("p", {}, "Weida peers know it by this key and by nothing else. Put the line into their trust list."), h("pre", { tabindex: "0" }, key)], [["", "Close", "main"]]),
-  help: () => dialog("Keys", h("dl", { class: "facts" }, [...VIEWS.map((view, at) => [String(at + 1), view.title]), ["/", "Filter the list"], ["t", "Dark or light"], ["?", "This list"], ["Esc", "Close"]].map(([key, what]) => h("div", {}, h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)))), [["", "Close", "main"]]),
+  key: (key) => dialog("Gateway fingerprint", [h("p", {}, "weida peers identify this gateway by the fingerprint of its public key. Add it to their trust list."), h("pre", { tabindex: "0" }, key)], [["", "Close", "main"]]),
+  help: () => dialog("Keyboard shortcuts", h("dl", { class: "facts" }, [...VIEWS.map((view, at) => [String(at + 1), view.title]), ["/", "Filter the list"], ["t", "Toggle dark mode"], ["?", "Show keyboard shortcuts"], ["Esc", "Close the dialog"]].map(([key, what]) => h("div", {}, h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)))), [["", "Close", "main"]]),
   theme: () => setTheme(isDark() ? "light" : "dark"),
   forget: forgetToken,
   group: toggleGroup,

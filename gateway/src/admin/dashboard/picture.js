@@ -24,15 +24,19 @@ const SHAPES = {
 export const sign = (state) =>
   s("svg", { class: `sign ${state}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, s("path", { d: SHAPES[state] ?? SHAPES.idle }));
 
+const PROTOCOLS = { mqtt: "MQTT", amqp091: "AMQP 0-9-1", amqp10: "AMQP 1.0", nats: "NATS", zmq: "ZeroMQ" };
+export const protocolName = (id) => PROTOCOLS[id] ?? id;
+export const brokerState = (state) => (state === "running" ? "connected" : state);
+
 const stateOfNode = { running: "flowing", connecting: "retrying", broken: "broken" };
 
 export function picture(width, unit) {
   const { nodes } = known.picture;
   const received = new Map(routes().map((route) => [route.name, route.received_per_second]));
   const edges = known.picture.edges.map((edge) => ({ ...edge, received: received.get(edge.route) }));
-  if (nodes.length === 0) return h("p", { class: "empty" }, "Nothing is configured yet: a route joins two ends.");
+  if (nodes.length === 0) return h("p", { class: "empty" }, "No listeners, brokers or routes are configured.");
   const boxes = middle({ nodes, edges }, open);
-  const { height, narrow, placed, lines } = layout(nodes, boxes, width, unit);
+  const { height, narrow, placed, slots, lines } = layout(nodes, boxes, width, unit);
   const place = (key, extra = {}) => {
     const { x, y, w, h: tall } = placed.get(key);
     return { left: `${x.toFixed(1)}px`, top: `${y.toFixed(1)}px`, width: `${w.toFixed(1)}px`, height: `${tall.toFixed(1)}px`, ...extra };
@@ -42,19 +46,19 @@ export function picture(width, unit) {
       s("path", { class: "way", d: line.d, "stroke-width": line.thick.toFixed(2) }),
       line.rate > 0 && s("path", { class: "flow", d: line.d, "stroke-width": Math.max(1.2, line.thick * 0.45).toFixed(2) }),
       s("path", { class: "tip", d: line.tip }))));
-  const ends = nodes.map((node) => {
+  const ends = slots.map(({ key, node }) => {
     const isWeida = node.kind === "weida";
     const isPath = node.label.startsWith("/");
-    const what = isWeida ? (narrow ? (isPath ? "path" : "peer") : isPath ? "path, bound here" : "peer, dialled")
-      : node.kind === "route" ? "its dead letters" : node.kind === "broker" ? `${node.protocol} · ${node.state ?? "broker"}` : `${node.protocol} listener`;
+    const what = isWeida ? (narrow ? (isPath ? "endpoint" : "peer") : isPath ? "weida endpoint" : "weida peer")
+      : node.kind === "route" ? "dead letters" : node.kind === "broker" ? `${protocolName(node.protocol)} · ${brokerState(node.state) ?? "broker"}` : `${protocolName(node.protocol)} listener`;
     const name = isWeida ? node.label.replace(/^weida:\/\/sha256:(.{6}).*@/, "$1…@") : node.label;
     const state = node.kind === "broker" ? stateOfNode[node.state] ?? "idle" : null;
-    return h("a", { class: `node ${node.protocol}`, href: isWeida ? "#routes" : "#connections", "data-key": node.id, "data-node": node.id, title: `${node.label}: ${what}`, style: place(node.id) },
+    return h("a", { class: `node ${node.protocol}`, href: isWeida ? "#routes" : "#connections", "data-key": key, "data-node": node.id, title: `${node.label}: ${what}`, style: place(key) },
       h("strong", {}, name), h("small", {}, state && state !== "flowing" && sign(state), what));
   });
   const inner = boxes.map((box) => {
-    const lost = box.lost_lately > 0 ? `${brief(box.lost_lately)} lost in the last minute` : "";
-    const said = box.rate > 0 ? `${rate(box.rate)}/s` : box.drop_rate > 0 ? `${rate(box.drop_rate)}/s lost` : words(box.state);
+    const lost = box.lost_lately > 0 ? `${brief(box.lost_lately)} dropped in the last minute` : "";
+    const said = box.rate > 0 ? `${rate(box.rate)} msg/s` : box.drop_rate > 0 ? `${rate(box.drop_rate)} dropped/s` : words(box.state);
     const name = box.closed ? `${box.route}: ${box.routes} routes` : box.route;
     const attributes = { class: `route ${box.state}`, "data-key": `route ${box.key}`, "data-route": box.route, title: [name, words(box.state), lost].filter(Boolean).join(", "), style: place(box.key) };
     const content = [
@@ -66,10 +70,10 @@ export function picture(width, unit) {
       ? h("button", { type: "button", ...attributes, "data-act": "group", "data-name": box.group }, content)
       : h("a", { href: `#routes/${encodeURIComponent(box.route)}`, ...attributes }, content);
   });
-  const close = [...open].map((name) => h("button", { type: "button", class: "quiet", "data-act": "group", "data-name": name }, `Close ${name}`));
+  const close = [...open].map((name) => h("button", { type: "button", class: "quiet", "data-act": "group", "data-name": name }, `Collapse ${name}`));
   return [
     h("div", { class: narrow ? "picture narrow" : "picture", style: { height: `${Math.ceil(height)}px` } }, drawn, ends, inner),
-    edges.length === 0 && h("p", { class: "empty" }, "No route joins these ends yet."),
+    edges.length === 0 && h("p", { class: "empty" }, "No routes are configured."),
     close.length > 0 && h("p", {}, close),
   ];
 }
