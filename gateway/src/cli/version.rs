@@ -31,6 +31,8 @@ fn page() -> serde_json::Value {
         "protocols": {
             "weida": weida::VERSION,
             "mqtt": ["3.1.1", "5.0"],
+            "amqp": ["0-9-1", "1.0"],
+            "nats": ["core", "jetstream"],
             "zmtp": ["3.0", "3.1"],
         },
         "store_format": crate::kept::ROW_VERSION,

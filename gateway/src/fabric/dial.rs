@@ -175,7 +175,7 @@ async fn follow(endpoint: &impl Dials, url: &str, events: &mut PeerEvents, watch
                 debug!(url, attempt, ?delay, "reconnect scheduled");
             }
             PeerEvent::GaveUp { why, .. } => {
-                warn!(code = "DST004", url, %why, "reconnect attempts exhausted, starting over");
+                warn!(code = "DST004", url, reason = %why, "reconnect attempts exhausted, starting over");
                 return;
             }
             // What was missed may have been the last transition; the count is the truth.

@@ -349,7 +349,7 @@ where
         for (source, standing) in self.plan.standings() {
             self.memory.ends.subscribed(source, standing);
             if let Standing::Refused(why) = standing {
-                info!(source, why, "route cannot subscribe at the broker");
+                info!(source, reason = why, "route cannot subscribe at the broker");
             }
         }
     }

@@ -320,11 +320,11 @@ impl<D: Dial, E: Ends> Link<D, E> {
         };
         let (why, code) = (end.why, end.code.map(tracing::field::debug));
         if end.ended == Ended::Asked {
-            info!(why, "reconnecting to broker");
+            info!(reason = why, "reconnecting to broker");
         } else if metrics.status().reason != Some(why) {
-            warn!(why, %addr, code, again_in = ?wait, "no connection to the broker");
+            warn!(reason = why, %addr, code, retry_in = ?wait, "no connection to the broker");
         } else {
-            debug!(why, %addr, code, again_in = ?wait, "no connection to the broker");
+            debug!(reason = why, %addr, code, retry_in = ?wait, "no connection to the broker");
         }
         metrics.set_status(
             self.number,

@@ -436,7 +436,7 @@ impl Set {
     fn gave_up(&self, slot: &Slot, end: End, why: GiveUp) {
         *slot.lock() = State::GaveUp(end);
         self.changed();
-        tracing::info!(url = %slot.url, ?why, "stopped reconnecting");
+        tracing::info!(url = %slot.url, reason = ?why, "stopped reconnecting");
         self.events.emit(PeerEvent::GaveUp {
             url: Arc::clone(&slot.url),
             why,

@@ -358,9 +358,9 @@ impl<I: Intakes> Driver<I> {
         let topic = topic.map(|topic| tracing::field::debug(Claim(topic.as_str())));
         if self.told & bit == 0 {
             let principal = &self.session.key().principal;
-            info!(%principal, topic, cause, %code, why, "publish refused; repeats from this client are logged at debug level");
+            info!(%principal, topic, cause, %code, reason = why, "publish refused; repeats from this client are logged at debug level");
         } else {
-            debug!(topic, cause, %code, why, "publish refused");
+            debug!(topic, cause, %code, reason = why, "publish refused");
         }
         self.told |= bit;
     }

@@ -245,7 +245,7 @@ impl Consume {
         let crossed = match &message {
             Ok(message) => self.taker.envelope(message, Some(&address), metrics),
             Err(unreadable) => {
-                debug!(why = %unreadable.why, "message has invalid headers");
+                debug!(reason = %unreadable.why, "message has invalid headers");
                 Err(DropCause::BadPayload)
             }
         };

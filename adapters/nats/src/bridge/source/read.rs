@@ -168,7 +168,7 @@ impl Read {
             Ok(message) => message,
             Err(unreadable) => {
                 let Unreadable { subject, why, .. } = &unreadable;
-                debug!(subject = ?Claim(subject), %why, "message has invalid headers");
+                debug!(subject = ?Claim(subject), reason = %why, "message has invalid headers");
                 self.inlet
                     .lose(unreadable.payload.len(), DropCause::BadPayload);
                 return None;
