@@ -272,7 +272,7 @@ impl State {
     /// Remembers who was told no.
     pub fn turned_away(&self, refused: &TurnedAway) {
         if let Some(line) = self.refusal_log.note(refused, Instant::now()) {
-            let who = line.principal.as_deref().unwrap_or("nobody");
+            let who = line.principal.as_deref().unwrap_or("unauthenticated");
             let more = serde_json::to_value(&line).unwrap_or_default();
             self.audit().refusal("refused", who, more);
             self.events.push("refusal", line);

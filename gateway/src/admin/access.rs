@@ -29,7 +29,7 @@ use crate::state::State;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) role: Role,
-    /// `token 2`, `certificate` and the beginning of its SHA-256, `uid 1000`, `anybody`.
+    /// `token 2`, `certificate` and the beginning of its SHA-256, `uid 1000`, `anonymous`.
     pub(crate) who: String,
     pub(crate) from: Origin,
 }
@@ -38,7 +38,7 @@ impl Caller {
     fn anybody(request: &Request) -> Self {
         Self {
             role: Role::View,
-            who: "anybody".to_owned(),
+            who: "anonymous".to_owned(),
             from: from(request),
         }
     }
@@ -246,7 +246,7 @@ impl Access {
                     let (role, who) = (Role::Operate, "local dashboard".to_owned());
                     return Caller { role, who, from }.at_least(wanted);
                 }
-                let anybody = is_open.then(|| "anybody".to_owned());
+                let anybody = is_open.then(|| "anonymous".to_owned());
                 if anybody.is_some() && names_a_site(request) {
                     return Err(Refusal::Named);
                 }
@@ -417,11 +417,13 @@ impl Refusal {
             Self::TokenRequired | Self::NoToken | Self::Named => return,
             Self::WrongToken => "wrong token",
             Self::Foreign => "cross-site request",
-            Self::TooManyGuesses => "too many wrong tokens",
+            Self::TooManyGuesses => "too many invalid tokens",
             Self::Role { .. } => "role",
         };
         let more = json!({ "from": from.to_string(), "why": what, "method": method, "path": path });
-        state.audit().refusal("admin-refused", "nobody", more);
+        state
+            .audit()
+            .refusal("admin-refused", "unauthenticated", more);
     }
 }
 

@@ -113,7 +113,7 @@ impl Kept {
             warn!(
                 code = "RTE005",
                 rows = damaged,
-                "found unreadable route records; they are set aside, or left in place while the store is full"
+                "found unreadable route records; they are quarantined unless the store is full"
             );
         }
         Ok(Self {

@@ -200,7 +200,7 @@ impl Shelf {
             code = "RTE005",
             route = %self.route,
             bytes = value.len(),
-            "unreadable route record set aside"
+            "quarantined unreadable route record"
         );
         let batch = Batch::new().put(aside(&key), value).delete(key);
         let _: Result<(), StoreError> = self.write(batch).await;

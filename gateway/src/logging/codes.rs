@@ -284,7 +284,7 @@ pub const CODES: &[Code] = &[
     code(
         "RTE005",
         "A record in the store is unreadable.",
-        "The file was corrupted or modified; check the disk. The record is set aside, and the \
+        "The file was corrupted or modified; check the disk. The record is quarantined, and the \
          other messages are delivered.",
     ),
     code(
@@ -306,9 +306,9 @@ pub const CODES: &[Code] = &[
     code(
         "RTE009",
         "A route stopped at an undeliverable message because `dead_letter.to = \"stop\"` is set.",
-        "Fix the destination, then run `routes resume NAME`. If the route itself rejected the \
-         message (`cause` shows that it is too large or has too many headers), resuming discards \
-         and counts it. To keep it, change the route first.",
+        "Fix the destination, then run `routes dead replay NAME`. If the route itself rejected the \
+         message (`cause` shows that it is too large or has too many headers), this discards and \
+         counts it. To keep it, change the route first.",
     ),
     code(
         "RTE010",

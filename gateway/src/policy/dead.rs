@@ -95,7 +95,7 @@ impl Halt {
             route = %self.route,
             cause = %why.cause,
             reason = why.error,
-            "the route stops at a message that nobody takes"
+            "route stopped at an undeliverable message"
         );
     }
 }
@@ -225,11 +225,13 @@ pub(super) fn why(attempt: &Attempt, result: &Answer, is_exchange: bool) -> Opti
 
 fn said(refusal: &Refusal) -> String {
     match refusal {
-        Refusal::Rejected => "the destination rejects it".to_owned(),
-        Refusal::UnknownEndpoint => "nobody serves this path at the destination".to_owned(),
-        Refusal::Unsupported => "the destination cannot do this".to_owned(),
-        Refusal::LimitExceeded(Some(phrase)) => format!("a limit of the destination: {phrase}"),
-        Refusal::LimitExceeded(None) => "a limit of the destination".to_owned(),
+        Refusal::Rejected => "the destination rejected the message".to_owned(),
+        Refusal::UnknownEndpoint => {
+            "the destination has no matching path, queue or stream".to_owned()
+        }
+        Refusal::Unsupported => "the destination does not support this operation".to_owned(),
+        Refusal::LimitExceeded(Some(phrase)) => format!("destination limit exceeded: {phrase}"),
+        Refusal::LimitExceeded(None) => "destination limit exceeded".to_owned(),
         other => other.cause().as_str().to_owned(),
     }
 }

@@ -50,8 +50,8 @@ impl Refusing {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Unroutable => "nobody serves this path at the destination",
-            Self::Rejected => "the destination rejects what it is sent",
+            Self::Unroutable => "the destination has no matching path, queue or stream",
+            Self::Rejected => "the destination is rejecting messages",
         }
     }
 }

@@ -75,7 +75,7 @@ impl Alarms {
         // Not `now`, which is when this look was due: a process that was held up has seen no step.
         found.extend(self.clock_step(Instant::now(), SystemTime::now()));
         if self.damages.as_ref().is_some_and(|count| count() > 0) {
-            let message = "the store was damaged; unreadable data was set aside";
+            let message = "the store was damaged; unreadable data was quarantined";
             found.push(alarm("store_repaired", "store", message.to_owned()));
         }
         self.tell(state, found);

@@ -194,7 +194,7 @@ async fn tx_6_a_large_push_to_an_unknown_path_is_refused() {
         (state, reason),
         (
             weida_bridge::metrics::RouteState::Broken,
-            Some("nobody serves this path at the destination")
+            Some("the destination has no matching path, queue or stream")
         )
     );
 }

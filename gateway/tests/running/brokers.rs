@@ -99,7 +99,7 @@ fn gateway_14_a_broker_that_refuses_everything_breaks_its_route() {
             .any(|it| it["code"] == "RTE014" && it["state"] == "broken")
     });
     assert_eq!(state_after(0), "flowing");
-    assert!(error().contains("rejects"), "it is remembered");
+    assert!(error().contains("rejecting"), "it is remembered");
 }
 
 /// ZeroMQ stands for all that get another adapter for it, as AMQP brokers do.

@@ -55,7 +55,7 @@ pub(crate) fn restore<I: Intakes>(
     if homeless > 0 {
         warn!(
             sessions = homeless,
-            "stored sessions belong to no listener with persistent sessions, keeping them until they expire"
+            "no persistent listener matches some stored sessions, keeping them until they expire"
         );
     }
     for (host, sharers) in hosts.iter().zip(shared) {

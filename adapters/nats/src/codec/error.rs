@@ -58,7 +58,7 @@ pub enum BadHeaders {
     #[error("the version line is malformed")]
     Version,
     /// A line without an end, or the block without its empty line.
-    #[error("the block is not terminated")]
+    #[error("the header block is not terminated")]
     Unterminated,
     /// A line without a colon, or with a name that no header has.
     #[error("malformed header line")]

@@ -37,7 +37,7 @@ function cards() {
 function alarms() {
   const all = known.status.alarms;
   if (all.length === 0) return null;
-  return h("section", { class: "alarms", "data-key": "alarms", "aria-label": "Alerts" }, h("ul", {},
+  return h("section", { class: "alarms", "data-key": "alarms", "aria-label": "Alarms" }, h("ul", {},
     all.map((alarm) => h("li", { "data-key": `${alarm.code} ${alarm.subject}` }, sign("blocked"), h("b", {}, alarm.subject), ` ${alarm.message}`, h("small", {}, words(alarm.code))))));
 }
 

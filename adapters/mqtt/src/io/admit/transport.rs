@@ -157,7 +157,7 @@ impl<I: Intakes> Opening<'_, I> {
         match tls.accept(Rewound::new(early, socket)).await {
             Ok(tls) => Some(Stream::Tls(Box::new(tls))),
             Err(error) => {
-                info!(%error, "tls handshake failed");
+                info!(%error, "TLS handshake failed");
                 self.host
                     .metrics
                     .refused(Op::Connect, Cause::NotAuthenticated)
