@@ -102,7 +102,7 @@ impl Role {
     /// The word for it on the page.
     const fn word(self) -> &'static str {
         match self {
-            Self::Limit => "limit",
+            Self::Limit => "baseline",
             Self::Peer => "second peer",
         }
     }

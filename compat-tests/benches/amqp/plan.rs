@@ -33,8 +33,8 @@ const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) ->
         better: Better::Higher,
         peer,
         third: match work {
-            Work::MqttToQueue => Some(Third::limit("the same messages from lapin alone")),
-            Work::FromClient(_) => Some(Third::limit("our listener with nothing behind it")),
+            Work::MqttToQueue => Some(Third::limit("lapin without MQTT")),
+            Work::FromClient(_) => Some(Third::limit("our listener, discarding messages")),
             _ => None,
         },
         aim: Aim {
@@ -73,7 +73,7 @@ pub(crate) const CASES: &[Case] = &[
         name: "peak memory, 1 GiB from AMQP 1.0 to weida",
         unit: "MiB",
         better: Better::Lower,
-        peer: "the same with 8 MiB",
+        peer: "an 8 MiB message",
         third: None,
         aim: Aim {
             ratio: None,

@@ -142,7 +142,7 @@ pub(crate) const CASES: &[Case] = &[
         "longest wait at 10 000 messages/s during a reload (peer: without one)",
         "ms",
         Better::Lower,
-        "the gateway left alone",
+        "no reload",
         None,
         Work::Reload,
     ),

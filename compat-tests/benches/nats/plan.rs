@@ -31,7 +31,7 @@ const fn case(name: &'static str, peer: &'static str, ratio: f64, work: Work) ->
         peer,
         third: match work {
             Work::MqttToSubject { .. } => None,
-            _ => Some(Third::limit("a bare relay")),
+            _ => Some(Third::limit("minimal relay")),
         },
         aim: Aim {
             ratio: Some(ratio),

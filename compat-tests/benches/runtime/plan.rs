@@ -29,7 +29,7 @@ pub(crate) enum Over {
 }
 
 /// Whom ours is compared with.
-const PEER: &str = "published";
+const PEER: &str = "published crate";
 const RAW_QUIC: Option<Third> = Some(Third::limit("raw QUIC"));
 const RAW_UNIX: Option<Third> = Some(Third::limit("raw sockets"));
 

@@ -16,14 +16,65 @@ pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
 
 const HEAD: &str = "# Benchmarks
 
-Written by `compat-tests/bench report` from the last run of each benchmark; what was tried, and why a figure is where it is, is in
-[benchmarks-notes.md](benchmarks-notes.md).
+Each table compares this project (**ours**) with a **peer**: another program that does the same job.
+Some cases add a second peer or a **baseline**, a minimal program that moves the same data with as
+little work as possible.
 
-Every round runs ours, the peer and a third one after the other, in changing order, so that a machine that gets slower meanwhile
-hurts all of them alike. A ratio is the median of the rounds, with the lowest and the highest behind it; a figure
-within 3 % of its aim is met. The limit is a program on the bare transport that moves the same bytes the same way, without heads,
-paths or endpoints; where brokers are compared, a second peer stands in its place. Absolute numbers say something about this machine and its load only.
+Each round runs the programs one after another, in rotating order. Results are medians over the
+rounds, and ratios show the lowest and highest round in parentheses. Higher is better for rates,
+lower for time and memory. A result within 3 % of its target counts as met. Absolute numbers apply
+only to the test machine, which also ran the clients and brokers.
+
+To run a benchmark, pass its heading to `compat-tests/bench`, as in `compat-tests/bench mqtt`. Add
+`--case NAME` to run one row. `compat-tests/bench report` generates this page from the last full run
+of each benchmark. The [benchmark notes](benchmarks-notes.md) explain the missed targets.
 ";
+
+const RUNTIME: &str = "
+The weida runtime compared with the published `weida` crate. The baseline uses QUIC or Unix sockets
+directly, without weida's headers, paths or endpoints. The pub/sub cases have 8 and 256 subscribers.
+";
+
+const MQTT: &str = "
+The gateway as an MQTT broker, with 64 B payloads. `1 to 10` is one publisher and ten subscribers.
+The durable session cases have the subscriber online (`client there`) or offline (`client away`).
+`beside the limit` compares with a server that replies without parsing packets. `above none` is the
+CPU use in addition to that of a broker with no clients.
+";
+
+const ZMQ: &str = "
+The `weida-zmq` library compared with libzmq and the `zeromq` crate.
+";
+
+const GATEWAY: &str = "
+Gateway routes, with 64 B payloads. The latency cases compare a path through the gateway and a
+broker with a path through the broker alone. The spill case writes to the spool while the
+destination is down.
+";
+
+const NATS: &str = "
+Routes to and from a NATS server, with 128 B payloads (64 B from MQTT). A stream is a JetStream
+stream. In `acknowledgements answered`, the server confirms each acknowledgement. The baseline is a
+loop that copies messages between the NATS and weida client libraries.
+";
+
+const AMQP: &str = "
+Routes to and from RabbitMQ, and the gateway's AMQP 1.0 listener. lapin is an AMQP 0-9-1 client
+library. proton and fe2o3 are AMQP 1.0 client libraries.
+";
+
+/// Returns the paragraph that introduces a benchmark.
+fn introduction(benchmark: &str) -> &'static str {
+    match benchmark {
+        "runtime" => RUNTIME,
+        "mqtt" => MQTT,
+        "zmq" => ZMQ,
+        "gateway" => GATEWAY,
+        "nats" => NATS,
+        "amqp" => AMQP,
+        _ => "",
+    }
+}
 
 fn section(page: &mut String, name: &str, figures: &[Figure]) {
     let Some(first) = figures.first() else { return };
@@ -33,29 +84,32 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
     // Writing to a string cannot fail.
     let _: std::fmt::Result = write!(
         page,
-        "\n## {name}\n\n- machine: {}\n- load average while it ran: {lowest:.1} to {highest:.1}\n- commit: {}\n- rounds: {}\n\n",
+        "\n## {name}\n{}\n- machine: {}\n- load average: {lowest:.1} to {highest:.1}\n- commit: {}\n- rounds: {}\n\n",
+        introduction(name),
         first.machine,
         first.commit,
         first.samples.ours.len(),
     );
     let named = figures.iter().find(|figure| figure.third.is_some());
-    let third = third_word(named.unwrap_or(first));
+    let role = third_role(named.unwrap_or(first));
+    let third = role.word();
+    let column = match role {
+        Role::Limit => "Baseline",
+        Role::Peer => "Second peer",
+    };
     let _: std::fmt::Result = writeln!(
         page,
-        "| Figure | Aim | Ours / peer | Ours / {third} | Ours | Peer | The {third} | |"
+        "| Case | Target | Ours / peer | Ours / {third} | Ours | Peer | {column} | Result |"
     );
     page.push_str("| --- | --- | --- | --- | --- | --- | --- | --- |\n");
     for figure in figures {
         row(page, figure);
     }
-    let _: std::fmt::Result = write!(
-        page,
-        "\n![Ours over the peer](benchmarks/{name}-peer.svg)\n"
-    );
+    let _: std::fmt::Result = write!(page, "\n![Ratio to the peer](benchmarks/{name}-peer.svg)\n");
     if figures.iter().any(|figure| figure.of_third().is_some()) {
         let _: std::fmt::Result = write!(
             page,
-            "\n![Ours over the {third}](benchmarks/{name}-third.svg)\n"
+            "\n![Ratio to the {third}](benchmarks/{name}-third.svg)\n"
         );
     }
 }
@@ -98,9 +152,10 @@ fn asked(figure: &Figure) -> String {
         Better::Higher => '≥',
         Better::Lower => '≤',
     };
+    let third = third_role(figure).word();
     let parts = [
         ratio.map(|ratio| format!("{sign} {ratio} x peer")),
-        of_third.map(|share| format!("{sign} {:.0} % of {}", 100.0 * share, third_word(figure))),
+        of_third.map(|share| format!("{sign} {:.0} % of {third}", 100.0 * share)),
         at_most.map(|most| format!("≤ {most} {}", figure.unit)),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
@@ -124,7 +179,7 @@ fn dash() -> String {
     "–".to_owned()
 }
 
-fn third_word(figure: &Figure) -> &'static str {
+fn third_role(figure: &Figure) -> Role {
     let third = figure.third.as_ref();
-    third.map_or(Role::Limit, |third| third.is).word()
+    third.map_or(Role::Limit, |third| third.is)
 }

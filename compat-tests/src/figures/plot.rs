@@ -26,13 +26,13 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
     let mut drawn = Vec::new();
     let named = figures.iter().find_map(|figure| figure.third.as_ref());
     let third = match named {
-        Some(third) if third.is == Role::Peer => format!("ours over {}", third.name),
-        Some(_) | None => "ours over the limit".to_owned(),
+        Some(third) if third.is == Role::Peer => format!("ratio to {}", third.name),
+        Some(_) | None => "ratio to the baseline".to_owned(),
     };
     for (suffix, title, of) in [
         (
             "peer",
-            "ours over the peer",
+            "ratio to the peer",
             Figure::ratio as fn(&Figure) -> Option<Ratio>,
         ),
         ("third", third.as_str(), Figure::of_third),
@@ -116,7 +116,7 @@ fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
         for (row, bar) in bars.iter().enumerate() {
             draw_bar(&area, &scale, bar, TOP + ROW * row as i32)?;
         }
-        let legend = "green: aim met   red: missed   grey: no aim   black mark: aim   (below 1 is better where \"≤\" stands)";
+        let legend = "green: target met, red: missed, grey: no target, black mark: target. For time and memory, lower is better.";
         write(&area, legend, (WIDTH / 2, height - 14), 12, HPos::Center)?;
         area.present()?;
     }
@@ -199,7 +199,7 @@ fn draw_bar(
             Better::Higher => '≥',
             Better::Lower => '≤',
         };
-        number += &format!("   (aim {sign} {aim})");
+        number += &format!("   (target {sign} {aim})");
     }
     write(
         area,
