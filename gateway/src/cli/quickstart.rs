@@ -283,7 +283,10 @@ async fn run_demo(started: &Started, places: &Places, arguments: &Arguments) -> 
             places.config.display()
         ));
     };
-    started.access.allow_local_dashboard();
+    // An edited configuration may route real messages, which other local users must not control.
+    if matches!(file::is_edited(&places.config), Ok(false)) {
+        started.access.allow_local_dashboard();
+    }
     let output = async {
         let code = announce(places, Some(&demo.samples().await), arguments);
         if code != OK {
