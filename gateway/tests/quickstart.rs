@@ -80,8 +80,8 @@ impl Gateway {
 
     async fn signal(&self, signal: &str) {
         let pid = self.child.id().expect("it runs").to_string();
-        let sent = Command::new("kill")
-            .args([signal, &pid])
+        let sent = Command::new("sh")
+            .args(["-c", &format!("kill {signal} {pid}")])
             .status()
             .await
             .expect("kill is there");
@@ -255,7 +255,11 @@ fn edit(folder: &Path, replacements: &[(&str, &str)]) {
 }
 
 /// A client of the admin API.
-struct Api(String);
+struct Api {
+    address: String,
+    /// An `Authorization` header line, or nothing.
+    authorization: String,
+}
 
 impl Api {
     /// Starts `quickstart` with text output, as a user does, and with stderr piped.
@@ -263,14 +267,26 @@ impl Api {
         let mut gateway = Gateway::start_with(&quickstart(folder, more), Stdio::piped());
         loop {
             if let Some((_, address)) = gateway.line().await.split_once("http://") {
-                return (gateway, Self(address.trim_end_matches('/').to_owned()));
+                let address = address.trim_end_matches('/').to_owned();
+                return (
+                    gateway,
+                    Self {
+                        address,
+                        authorization: String::new(),
+                    },
+                );
             }
         }
     }
 
     async fn send(&self, method: &str, path: &str, headers: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.0).await.expect("the API listens");
-        let request = format!("{method} /api/v1/{path} HTTP/1.0\r\n{headers}\r\n\r\n");
+        let mut stream = TcpStream::connect(&self.address)
+            .await
+            .expect("the API listens");
+        let request = format!(
+            "{method} /api/v1/{path} HTTP/1.0\r\n{}{headers}\r\n\r\n",
+            self.authorization
+        );
         stream
             .write_all(request.as_bytes())
             .await
@@ -296,7 +312,7 @@ impl Api {
     fn same_origin(&self) -> String {
         format!(
             "Host: {0}\r\nOrigin: http://{0}\r\nSec-Fetch-Site: same-origin",
-            self.0
+            self.address
         )
     }
 
@@ -327,6 +343,8 @@ impl Api {
     }
 }
 
+const TOKEN: &str = "a-token-for-the-quickstart-tests";
+
 const ROUTES: [&str; 5] = [
     "mqtt-to-weida",
     "weida-to-mqtt",
@@ -339,16 +357,27 @@ const ROUTES: [&str; 5] = [
 async fn demo_with_short_timeouts(folder: &Path) -> (Gateway, Api) {
     let (first, _) = Api::start(folder, &["--demo"]).await;
     assert_eq!(first.stop().await.code(), Some(0));
+    // With an edited configuration, the dashboard's buttons need a token.
+    let token = folder.join("token");
+    std::fs::write(&token, TOKEN).expect("the token is written");
+    std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+        .expect("the mode is set");
     let mqtt = "protocol = \"mqtt\"";
     let next = "[[listen]]\nname = \"zmq\"";
     edit(
         folder,
         &[
             (mqtt, &format!("keep_alive_max = \"2s\"\n{mqtt}")),
+            (
+                "\n[admin]\n",
+                &format!("\n[admin]\ntoken_file = {token:?}\n"),
+            ),
             (next, &format!("amqp = {{ idle_timeout = \"2s\" }}\n{next}")),
         ],
     );
-    Api::start(folder, &["--demo"]).await
+    let (gateway, mut api) = Api::start(folder, &["--demo"]).await;
+    api.authorization = format!("Authorization: Bearer {TOKEN}\r\n");
+    (gateway, api)
 }
 
 /// Longer than the shortened timeouts, including MQTT's grace of half a keep-alive.
@@ -490,6 +519,15 @@ async fn only_the_local_dashboard_of_a_demo_needs_no_token() {
             "{path}"
         );
     }
+    assert_eq!(demo.stop().await.code(), Some(0));
+
+    // An edited configuration may route real messages.
+    edit(folder.path(), &[("[admin]", "# edited\n[admin]")]);
+    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
+    assert_eq!(
+        api.request("POST", pause, &api.same_origin()).await.0,
+        "403"
+    );
     assert_eq!(demo.stop().await.code(), Some(0));
 
     // A configured token stays required.

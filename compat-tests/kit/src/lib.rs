@@ -16,6 +16,7 @@
 
 pub mod book;
 pub mod certs;
+mod isolate;
 pub mod load;
 mod nats;
 pub mod ports;
@@ -25,6 +26,7 @@ pub mod transcript;
 mod wait;
 
 pub use certs::{TestCa, TestCert};
+pub use isolate::in_own_process;
 pub use nats::{NatsServer, NatsVersion};
 pub use ports::FreePort;
 pub use process::{MissingBin, Process, ProcessBuilder, Ready, Signal, SpawnError, bin};

@@ -11,7 +11,7 @@ use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
 
 use crate::everywhere;
-use crate::memory::{alone, most_during, settled};
+use crate::memory::{most_during, settled};
 use crate::raw::{
     Dial, HELLO, Raw, data, eventually, frame, goes_on, loopback, socket, stopped, subscription,
 };
@@ -63,7 +63,7 @@ async fn inv_1_more_stalled_heads_than_are_read(case: Case) {
     const ANNOUNCED: &[u8] = b"\x57\x01\x80\x40\x00\x00";
     const ANNOUNCED_BYTES: usize = 4 << 20;
     const CAME_BYTES: usize = 16 << 10;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let tuning = Tuning {
@@ -115,7 +115,7 @@ async fn inv_1_more_stalled_heads_than_are_read(case: Case) {
 /// What is wrong with each stream costs that stream and nothing else.
 async fn inv_1_ten_thousand_garbage_streams(case: Case) {
     const STREAMS: usize = 10_000;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut world = World::greeted(case).await;
@@ -152,7 +152,7 @@ async fn garbage(world: &mut World, streams: usize) {
 
 async fn inv_11_cursors_for_reports_nobody_ordered(case: Case) {
     const CURSORS: u32 = 5_000;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut world = World::greeted(case).await;
@@ -180,7 +180,7 @@ async fn cursors(world: &mut World, ids: Range<u32>) {
 /// nobody else notices.
 #[tokio::test]
 async fn inv_1_random_bytes_cost_their_sender_alone() {
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let served = crate::subject::serve(crate::subject::Subject::Ours, &Tuning::default()).await;

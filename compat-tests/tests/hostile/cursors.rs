@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use weida_core::codes;
 use weida_protocol::{DataHeader, Decoded, decode_head};
 
-use crate::memory::{allocated, alone, most_during};
+use crate::memory::{allocated, most_during};
 use crate::raw::{Raw, RawServer, data, frame, soon, stopped};
 use crate::subject::Subject;
 use crate::world::{Case, Role};
@@ -337,7 +337,7 @@ async fn wire_14_one_stream_for_each_report(case: Case) {
 
 /// Records that never end are read, cost no memory, and let others be served.
 async fn inv_11_records_without_end(case: Case) {
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut world = World::new(case).await;
@@ -389,7 +389,7 @@ async fn inv_11_records_without_end(case: Case) {
 
 /// Reports that begin and then say nothing hold a number each and nothing else.
 async fn inv_11_reports_that_stay_open(case: Case) {
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut world = World::new(case).await;

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use weida::{Binding, Identity, Listener, Publisher, Runtime, RuntimeConfig};
 
 use crate::frames::{capable, flow};
-use crate::memory::{alone, settled};
+use crate::memory::settled;
 use crate::ours;
 use crate::raw::{Dial, Raw, eventually, loopback, socket, soon, stopped, subscription};
 use crate::relay::Relay;
@@ -100,7 +100,7 @@ impl Serving {
 #[tokio::test]
 async fn inv_3_a_flood_of_connections_leaves_nothing() {
     const CAP: usize = 16;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let serving = Serving::with(RuntimeConfig {
@@ -144,7 +144,7 @@ async fn inv_3_a_flood_of_connections_leaves_nothing() {
 #[tokio::test]
 async fn inv_3_a_flood_of_handshakes_leaves_nothing() {
     const FLOOD: usize = 24;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut config = RuntimeConfig {
@@ -182,7 +182,7 @@ async fn inv_3_a_flood_of_handshakes_leaves_nothing() {
 async fn inv_4_a_flood_of_filters_leaves_nothing() {
     const CONNECTIONS: usize = 12;
     const FILTERS: usize = 256;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let serving = Serving::with(RuntimeConfig::default()).await;
@@ -229,7 +229,7 @@ async fn inv_4_a_flood_of_filters_leaves_nothing() {
 /// Datagrams of a flow that nobody reads, of none, and cut short.
 async fn inv_14_a_flood_of_datagrams_leaves_nothing(case: Case) {
     const FLOOD: usize = 4_000;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let mut world = capable(case).await;

@@ -36,29 +36,34 @@ async fn s8_18_a_producer_is_exactly_32_bytes(case: Case) {
     world.raw.closed_with(codes::PROTOCOL_VIOLATION).await;
 }
 
-/// Both runtimes name a key by what `openssl` digests of its certificate.
-/// `[wire 3.1]`
-#[tokio::test]
-async fn wire_30_2_a_fingerprint_is_the_digest_of_openssl() {
-    let dir = tempfile::tempdir().unwrap();
-    let cert = dir.path().join("cert.pem");
-    for _ in 0..3 {
-        let key = Key::generate();
-        let (chain, secret) = key.pem.clone();
-        std::fs::write(&cert, &chain).unwrap();
-        let script = "openssl x509 -pubkey -noout -in \"$1\" \
-            | openssl pkey -pubin -outform der | openssl dgst -sha256 -r";
-        let mut digest = tokio::process::Command::new("sh");
-        digest.args(["-c", script, "sh"]).arg(&cert);
-        let output = soon(digest.output()).await.unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        let hex = said.split(' ').next().unwrap();
-        assert_eq!(hex.len(), 64, "{said}");
-        let expected = format!("sha256:{hex}");
-        assert_eq!(key.fingerprint().to_string(), expected);
-        let published = weida_published::Identity::from_pem(chain, secret);
-        assert_eq!(published.fingerprint().unwrap().to_string(), expected);
-    }
+/// Both runtimes compute the fingerprint that this command prints for the certificate:
+/// `openssl x509 -pubkey -noout | openssl pkey -pubin -outform der | openssl dgst -sha256`
+#[test]
+fn wire_30_2_a_fingerprint_is_the_digest_of_openssl() {
+    const CERTIFICATE: &str = "\
+-----BEGIN CERTIFICATE-----
+MIIBdTCCARugAwIBAgIUQD7fiQExhCOYVkW05HtRUVT8wMkwCgYIKoZIzj0EAwIw
+DzENMAsGA1UEAwwEdGVzdDAgFw0yNjEyMjUyMDM0MDlaGA8yMTI2MTIwMTIwMzQw
+OVowDzENMAsGA1UEAwwEdGVzdDBZMBMGByqGSM49AgEGCCqGSM49AwEHA0IABB8e
+0VSxji3YYNfSadXEPgT+EtSrBMY8J7GdD/g77FiIVpoR95ubLHVY1Q/WVy84hh3w
+bjtbCCyUK3qM22XE8uKjUzBRMB0GA1UdDgQWBBRLYdw2G7wXjzli0sS6wfkKh33m
+UjAfBgNVHSMEGDAWgBRLYdw2G7wXjzli0sS6wfkKh33mUjAPBgNVHRMBAf8EBTAD
+AQH/MAoGCCqGSM49BAMCA0gAMEUCIBjKWhwoC1kiPklCQq8oMBz0b11vgknMjiFt
+zrARQn7WAiEAts8oJ821u5pyd3Aw746zxJZ84LJSO2dWdR96Dz9Z2PM=
+-----END CERTIFICATE-----
+";
+    const KEY: &str = "\
+-----BEGIN PRIVATE KEY-----
+MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgTGO2XUrPJP2ioaJy
+/2V24G2uhJwCH9Y4n/mkMzxksAKhRANCAAQfHtFUsY4t2GDX0mnVxD4E/hLUqwTG
+PCexnQ/4O+xYiFaaEfebmyx1WNUP1lcvOIYd8G47WwgslCt6jNtlxPLi
+-----END PRIVATE KEY-----
+";
+    let expected = "sha256:14f2aaa405d6c13c7b26cf3919f18d939ac099eeb35da75d7b54db986b24ae39";
+    let ours = Identity::from_pem(CERTIFICATE, KEY);
+    assert_eq!(ours.fingerprint().unwrap().to_string(), expected);
+    let published = weida_published::Identity::from_pem(CERTIFICATE, KEY);
+    assert_eq!(published.fingerprint().unwrap().to_string(), expected);
 }
 
 /// DATA that says in every field it has that it comes from `other`.

@@ -12,27 +12,6 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 #[global_allocator]
 static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Whether this test has its process for itself, as memory must be counted.
-/// Where a runner puts many tests into one process, it runs once more in a
-/// process of its own, and that run is the one that counts.
-pub(crate) async fn alone() -> bool {
-    const ALONE: &str = "HOSTILE_ALONE";
-    let thread = std::thread::current();
-    let name = thread.name().unwrap_or("main");
-    let given = |name| std::env::var_os(name).is_some();
-    if given("NEXTEST") || given(ALONE) || name == "main" {
-        return true;
-    }
-    let mut again = tokio::process::Command::new(std::env::current_exe().unwrap());
-    again.args([name, "--exact"]).env(ALONE, "1");
-    again.kill_on_drop(true);
-    let output = again.output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{said}");
-    assert!(said.contains("1 passed"), "{said}");
-    false
-}
-
 /// Bytes that are allocated now.
 pub(crate) fn allocated() -> usize {
     let stats = COUNTED.stats();

@@ -10,7 +10,7 @@ use weida::{
     Binding, GuaranteeSet, Identity, Listener, OrderingMode, Runtime, RuntimeConfig, TransferMeta,
 };
 
-use crate::memory::{alone, settled};
+use crate::memory::settled;
 use crate::raw::{Dial, Raw, data, data_with, eventually, loopback, socket, soon, text};
 
 /// HELLO of a side that offers and requires `ordering`. [wire 25.1: G5]
@@ -122,7 +122,7 @@ async fn is_served(neighbour: &Raw) {
 #[tokio::test]
 async fn inv_6_a_flood_of_scopes_costs_no_memory_and_no_neighbour() {
     const SCOPES: usize = 40_000;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let served = Ordered::serve(OrderingMode::PerProducerDetect).await;
@@ -152,7 +152,7 @@ async fn inv_6_a_flood_of_scopes_costs_no_memory_and_no_neighbour() {
 async fn inv_6_holes_in_a_flood_of_scopes_end_with_their_connection() {
     const SCOPES: usize = 1_500;
     const ROUNDS: usize = 24;
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let served = Ordered::serve(OrderingMode::PerProducerReassemble).await;

@@ -3,7 +3,7 @@
 
 use weida::{Runtime, RuntimeConfig};
 
-use crate::memory::{alone, settled};
+use crate::memory::settled;
 use crate::raw::{Raw, data_with, loopback, soon, stopped};
 
 /// DATA to `/jobs` with a topic of `topic` and a segment of `number`, below 24.
@@ -19,7 +19,7 @@ fn segment(topic: u32, number: u8) -> Vec<u8> {
 /// oldest topics and nobody else notices.
 #[tokio::test]
 async fn inv_6_segment_topics_without_end() {
-    if !alone().await {
+    if !weida_testkit::in_own_process() {
         return;
     }
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();

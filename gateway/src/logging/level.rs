@@ -111,6 +111,9 @@ mod tests {
     /// A reload takes up the level of its file, unless the command line has said one. One test: there is one level.
     #[test]
     fn gateway_3_the_command_line_stands_above_every_file() {
+        if !weida_testkit::in_own_process() {
+            return;
+        }
         let put = Arc::new(Mutex::new(Vec::new()));
         let puts = Arc::clone(&put);
         begin("info".to_owned(), move |filter| {

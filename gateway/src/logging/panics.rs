@@ -20,6 +20,9 @@ pub(super) fn log_them() {
 mod tests {
     #[test]
     fn gateway_14_a_panic_is_logged_with_its_place() {
+        if !weida_testkit::in_own_process() {
+            return;
+        }
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
         super::log_them();

@@ -40,6 +40,9 @@ async fn a_slow_loris_connect_is_cut_at_the_deadline() {
 /// CVE-2017-7651 class: a Remaining Length reserves nothing before CONNECT is whole.
 #[tokio::test]
 async fn mqtt_18_44_a_huge_connect_is_refused_unread() {
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let world = World::local().await;
     let before = resident_kib();
     let mut strangers = Vec::new();

@@ -92,6 +92,8 @@ fn zmq_s8_35_a_second_claim_is_logged_with_both_addresses() {
         .with_ansi(false)
         .with_writer(move || lines.clone())
         .finish();
+    // With a single dispatcher, a callsite that another test's thread reaches first stays disabled.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     // One thread, so that the whole adapter logs here.
     tracing::subscriber::with_default(subscriber, || {
         let runtime = tokio::runtime::Builder::new_current_thread()

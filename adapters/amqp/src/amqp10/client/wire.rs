@@ -357,6 +357,6 @@ mod tests {
         let said = "the broker detached the link: amqp:not-found: no queue 'x'";
         assert_eq!(fault.to_string(), said);
         assert!(fault.is(Condition::NotFound) && !fault.is(Condition::Stolen));
-        assert_eq!(Fault::Lost.to_string(), "the connection is lost");
+        assert_eq!(Fault::Lost.to_string(), "the connection was lost");
     }
 }

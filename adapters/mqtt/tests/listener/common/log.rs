@@ -17,6 +17,9 @@ pub(crate) struct Lines {
 impl Lines {
     /// Runs `test` on a runtime of one thread, whose lines are kept.
     pub(crate) fn of(level: Level, test: impl AsyncFnOnce(&Self)) {
+        if !weida_testkit::in_own_process() {
+            return;
+        }
         let lines = Self {
             lines: Arc::default(),
             level,

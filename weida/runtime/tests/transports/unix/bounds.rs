@@ -182,6 +182,9 @@ async fn be_a_nuisance(server: &Server, peer: &Peer) {
 /// INV-15, TR-8: others are served meanwhile, and afterwards nothing is left.
 #[tokio::test]
 async fn tr_8_bad_neighbours_leave_nothing_behind() {
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let server = Server::start(Limits::default());
     let before = footprint();
     let nuisance = || async {
