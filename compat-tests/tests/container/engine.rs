@@ -23,7 +23,12 @@ pub(crate) struct Engine {
 impl Engine {
     pub(crate) fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        std::fs::write(root.path().join("containers.conf"), CONTAINERS_CONF).unwrap();
+        // Private networks and state, or `podman system reset` would delete those of the machine.
+        let (state, networks) = (root.path().join("state"), root.path().join("networks"));
+        let config = format!(
+            "{CONTAINERS_CONF}tmp_dir = {state:?}\n[network]\nnetwork_config_dir = {networks:?}\n"
+        );
+        std::fs::write(root.path().join("containers.conf"), config).unwrap();
         Self { root }
     }
 

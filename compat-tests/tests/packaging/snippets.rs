@@ -16,7 +16,7 @@ fn every_script_of_the_book_is_well_formed() {
         let (program, arguments) = match &*language {
             "sh" => ("bash", ["-n", "-c"]),
             "python" => ("python3", ["-c", "import ast, sys; ast.parse(sys.argv[1])"]),
-            "conf" | "ini" | "rust" | "text" | "toml" => continue,
+            "conf" | "ini" | "rust" | "rust,ignore" | "text" | "toml" => continue,
             _ => panic!("{place}: no test reads a block of {language:?}"),
         };
         let read = Command::new(program)
