@@ -10,8 +10,11 @@ mod sink;
 
 use std::io::IsTerminal as _;
 
+use tracing::Subscriber;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::dynamic_filter_fn;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
+use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 pub(crate) use flood::{LINES_PER_SECOND, limit};
@@ -86,7 +89,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
                 .event_format(json::Json)
                 .with_filter_reloading();
             let handle = builder.reload_handle();
-            builder.finish().try_init()?;
+            builder.finish().with(mute_client_libraries()).try_init()?;
             level::begin(shown, move |filter| handle.reload(filter).is_ok());
         }
         LogFormat::Text => {
@@ -96,12 +99,22 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> Result<(), TryInitError> {
                 .map_event_format(flood::Limited)
                 .with_filter_reloading();
             let handle = builder.reload_handle();
-            builder.finish().try_init()?;
+            builder.finish().with(mute_client_libraries()).try_init()?;
             level::begin(shown, move |filter| handle.reload(filter).is_ok());
         }
     }
     panics::log_them();
     Ok(())
+}
+
+/// Hides the events of lapin and async-nats unless debug logging is on. The adapters log the same
+/// failures with the broker's name, and the libraries' advice about retries does not apply.
+fn mute_client_libraries<S: Subscriber>() -> impl Layer<S> {
+    dynamic_filter_fn(|metadata, _| {
+        let library = metadata.target().split("::").next();
+        !matches!(library, Some("lapin" | "async_nats"))
+            || LevelFilter::current() >= LevelFilter::DEBUG
+    })
 }
 
 /// Lines that were left out since the start because their site repeated too fast, or nobody read the log.

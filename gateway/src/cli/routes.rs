@@ -139,11 +139,12 @@ fn line(route: &Value) -> String {
         reason => format!(" ({reason})"),
     };
     format!(
-        "{} {}{reason}, received {}, delivered {}, queued {}, dropped {dropped}",
+        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}",
         plain(&route["name"]),
         plain(&route["state"]),
         count("received"),
         count("delivered"),
+        count("dead_lettered"),
         count("queued"),
     )
 }

@@ -173,6 +173,7 @@ fn screen(detail: &Value) -> String {
             "delivered",
             "filtered",
             "expired",
+            "dead_lettered",
             "queued",
             "in_flight",
         ]
@@ -207,7 +208,7 @@ mod tests {
                 "listeners": [{ "name": "mqtt", "protocol": "mqtt", "address": "127.0.0.1:1883" }],
                 "routes": [{
                     "name": "in", "state": "retrying", "reason": "not\u{1b}connected", "received": 5,
-                    "delivered": 2, "queued": 1, "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
+                    "delivered": 2, "dead_lettered": 3, "queued": 1, "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
                 }],
             },
         });
@@ -215,7 +216,7 @@ mod tests {
             screen(&detail),
             "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\nup        1h 1m 1s\n\
              key       sha256:ab\nlistener  mqtt (mqtt) 127.0.0.1:1883\n\
-             route     in retrying (notconnected), received 5, delivered 2, queued 1, in flight 0, dropped 2\n"
+             route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, queued 1, in flight 0, dropped 2\n"
         );
     }
 

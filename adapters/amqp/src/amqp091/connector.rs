@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, error_span};
 use weida_bridge::{Fabric, FabricError, Pattern, Scope};
 
 use super::check::{ConfigError, Refused};
@@ -150,7 +150,7 @@ impl Connector {
         let goodbye = Duration::from_secs(2);
         let mut connections = Scope::new(&CancellationToken::new(), goodbye);
         for link in links {
-            let span = info_span!("broker", broker = %link.broker.name, purpose = link.purpose);
+            let span = error_span!("broker", broker = %link.broker.name, purpose = link.purpose);
             let stop = connections.token().clone();
             connections.spawn(link.run(stop).instrument(span));
         }

@@ -98,8 +98,8 @@ impl ReservedNames {
 /// A name computed from a message is in a reserved space that the route does not name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is in the reserved space {space:?}; to allow it, write {space:?} literally at the \
-     start of the route's destination name"
+    "{name:?} is in the reserved space {space:?}, which the route does not name; see \"Reserved \
+     names\" in docs/security.md"
 )]
 pub struct ReservedNameError {
     name: Box<str>,

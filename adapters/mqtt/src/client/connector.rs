@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, info_span, warn};
+use tracing::{Instrument, error_span, warn};
 use weida_bridge::{Fabric, FabricErrorKind, GatewayId, Scope};
 
 use super::config::{Broker, BrokerSink, BrokerSource, ConnectorConfig};
@@ -144,7 +144,7 @@ impl MqttConnector {
         // A little more than the links give themselves, so that they say goodbye.
         let mut scope = Scope::new(&stop, drain + Duration::from_secs(3));
         for link in links {
-            let span = info_span!("broker", broker = %link.memory.broker.name, link = link.number);
+            let span = error_span!("broker", broker = %link.memory.broker.name, link = link.number);
             let stop = scope.token().clone();
             scope.spawn(link.run(stop).instrument(span));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, error_span};
 use weida_bridge::{Direction, Fabric, RouteId, Scope};
 
 use super::approach::Approach;
@@ -145,7 +145,7 @@ impl NatsConnector {
         for link in links {
             let route = link.route.as_ref();
             let route = route.map(|(route, _)| tracing::field::display(route));
-            let span = info_span!("broker", broker = %link.broker, route);
+            let span = error_span!("broker", broker = %link.broker, route);
             (link.run)(&mut scope, span);
         }
         let mut panicked = false;

@@ -111,9 +111,10 @@ impl<R: Role> Link<R> {
     /// Says how it ended: to the status, the route, and once per reason to the log.
     fn tell(&self, end: &End, wait: Duration) {
         let (why, detail) = (end.why, end.detail.as_deref().map(weida_bridge::Claim));
+        let detail = detail.map(tracing::field::debug);
         match self.seat.metrics.reason_of(self.number) == Some(why) {
-            false => warn!(reason = why, ?detail, retry_in = ?wait, "no connection to the server"),
-            true => debug!(reason = why, ?detail, retry_in = ?wait, "no connection to the server"),
+            false => warn!(reason = why, detail, retry_in = ?wait, "no connection to the server"),
+            true => debug!(reason = why, detail, retry_in = ?wait, "no connection to the server"),
         }
         let status = BrokerStatus {
             state: match end.broken {

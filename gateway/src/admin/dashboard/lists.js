@@ -114,7 +114,7 @@ export function refusals() {
 export function deadLetters() {
   const rows = known.lists.deadletters?.filter(matches).map((it) => ({
     key: it.id,
-    cells: [new Date(it.dead_at_ms).toLocaleString(), h("a", { href: `#routes/${encodeURIComponent(it.route)}` }, it.route), h("code", {}, it.topic), words(it.cause), it.error, count(it.attempts), bytes(it.payload_bytes),
+    cells: [new Date(it.dead_at_ms).toLocaleString(), h("a", { href: `#routes/${encodeURIComponent(it.route)}` }, it.route), h("code", { title: it.topic }, it.topic), words(it.cause), it.error, count(it.attempts), bytes(it.payload_bytes),
       h("span", { class: "acts" }, act("replay", it.id, "Replay"), act("payload", it.id, "View"), act("discard", it.id, "Discard", { class: "danger" }))],
   })) ?? null;
   const waiting = routes().filter((route) => route.dead_letters > 0);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, error_span};
 use weida_bridge::{Fabric, FabricError, Scope};
 
 use super::check::{ConfigError, Refused};
@@ -140,7 +140,8 @@ impl Connector {
         // Last words included, which have two seconds.
         let mut routes = Scope::new(&stop, drain + Duration::from_secs(3));
         for dialler in diallers {
-            let span = info_span!("broker", broker = %dialler.broker.name, number = dialler.number);
+            let span =
+                error_span!("broker", broker = %dialler.broker.name, number = dialler.number);
             let stop = routes.token().clone();
             routes.spawn(dialler.run(stop, drain).instrument(span));
         }

@@ -159,7 +159,7 @@ impl NodeReader {
         wire.hold_up_to(link, self.config.route.max_message_bytes);
         self.metrics.set_problem(self.id(), None);
         self.reach(Reach::Here);
-        info!(route = %self.id(), address = %self.config.address, "reading");
+        info!(route = %self.id(), address = %self.config.address, "source ready");
         let mut reading = Reading::new(self, link);
         let served = reading.run(wire, stop, drain).await;
         reading.end();

@@ -162,7 +162,7 @@ impl NodeWriter {
         let (link, answers) = attached?;
         self.metrics.set_problem(self.id(), None);
         self.reach(Reach::Here);
-        info!(route = %self.id(), address = %self.config.address, "writing");
+        info!(route = %self.id(), address = %self.config.address, "destination ready");
         let now = Instant::now();
         self.pace.attached(now);
         let again = self.unsettled.keys().map(|id| (now, *id));

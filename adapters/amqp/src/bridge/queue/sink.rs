@@ -156,7 +156,7 @@ impl Sink {
             _ => None,
         };
         self.metrics.set_problem(self.id(), None);
-        info!(route = %self.id(), exchange = %self.config.exchange, "writing");
+        info!(route = %self.id(), exchange = %self.config.exchange, "destination ready");
         let over = self.publish(&channel, &mut answers, stop, drain).await;
         if let Some(answers) = answers {
             answers.pending.end();

@@ -174,7 +174,7 @@ impl Source {
         self.metrics.set_problem(self.id(), None);
         self.fabric
             .reach(self.id(), Direction::Ingress, Reach::Here);
-        info!(route = %self.id(), %queue, "reading");
+        info!(route = %self.id(), %queue, "source ready");
         let mut reading = Reading::new(self, consumer);
         let over = reading.run(&channel, stop, drain).await;
         reading.end();
