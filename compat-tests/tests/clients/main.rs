@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | paho-mqtt, aiomqtt, MQTT.js | a script in `clients/` that obeys one JSON object a line |
 //! | mosquitto_pub, mosquitto_sub | as commands |
-//! | rumqttc, both versions | in this process |
+//!
+//! rumqttc needs no other program, so it runs the same list in the `gateway` target.
 
 #![expect(
     clippy::unwrap_used,
@@ -12,11 +13,13 @@
 )]
 
 mod mosquitto;
+#[path = "../shared/clients/peer.rs"]
 mod peer;
 mod proof;
-mod rumqttc;
+#[path = "../shared/clients/scenarios.rs"]
 mod scenarios;
 mod script;
+#[path = "../shared/clients/world.rs"]
 mod world;
 
 use peer::Version::{V5, V311};
@@ -40,14 +43,4 @@ async fn clients_mqtt_js() {
 #[tokio::test]
 async fn clients_mosquitto() {
     run_all(&mut mosquitto::Mosquitto::default(), &[V311, V5]).await;
-}
-
-#[tokio::test]
-async fn clients_rumqttc_v4() {
-    run_all(&mut rumqttc::V4::default(), &[V311]).await;
-}
-
-#[tokio::test]
-async fn clients_rumqttc_v5() {
-    run_all(&mut rumqttc::V5::default(), &[V5]).await;
 }

@@ -162,7 +162,7 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
 /// copy of what the other sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_7_mqtt_18_42_a_message_that_comes_back_is_known_by_its_mark() {
-    let (_, port) = crate::example::rumqttd::start().await;
+    let (_, port) = crate::rumqttd::start().await;
     let admin = admin_port();
     let gateway = Gateway::run(&format!(
         r##"
@@ -227,11 +227,4 @@ bind = "127.0.0.1:{admin}"
     assert_eq!(ours.count(), 1, "{lines:?}");
     println!("1 copy on each side, and what came back went no further");
     gateway.law_holds().await;
-}
-
-/// The example that shows how: a broker that is there already, on both its ports.
-#[tokio::test(flavor = "multi_thread")]
-async fn d17a_the_example_bridges_both_ports_of_rumqttd() {
-    let heard = crate::example::run().await.unwrap();
-    assert_eq!(heard, ["plant.7.temp 21.5", "valves/7 open"]);
 }

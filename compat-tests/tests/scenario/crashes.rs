@@ -2,8 +2,8 @@
 
 use weida_testkit::{Signal, eventually};
 
-use crate::accepted::{Client, puback, publish};
 use crate::outages::{Broker, distinct, outward};
+use crate::raw_mqtt::{Client, puback, publish};
 use crate::world::{Gateway, PATIENCE, is_long};
 
 /// Messages on their way at each kill.

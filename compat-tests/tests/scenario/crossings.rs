@@ -6,9 +6,8 @@ use std::time::Duration;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{FreePort, Process, Ready, TcpRelay};
 
-use crate::accepted::common;
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, finish};
+use crate::world::{Gateway, PATIENCE, common, finish};
 
 /// The retained messages of a server.
 async fn retained(port: u16) -> BTreeSet<String> {

@@ -4,20 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Process, Signal, bin, eventually};
+use weida_testkit::{Process, Signal, eventually};
 
-use crate::at_least_once::{Peer, configuration};
-use crate::world::{Gateway, PATIENCE, finish, is_long, python, report, script};
+use crate::at_least_once::configuration;
+use crate::counting_peer::Peer;
+use crate::world::{Gateway, PATIENCE, ended, finish, is_long, python, report, script};
 
 /// Messages of a publisher that outlives gateways.
 const MESSAGES: usize = 3000;
 /// Unacknowledged ones at once: what an end can make a duplicate of.
 const WINDOW: usize = 50;
-
-async fn ended(gateway: &mut Gateway, within: Duration) -> Option<i32> {
-    let status = gateway.process.wait(within).await.unwrap();
-    status.expect("it ends inside the bound").code()
-}
 
 async fn through(port: u16) -> Process {
     Process::builder(python())
@@ -42,16 +38,6 @@ fn acked(publisher: &Process) -> BTreeSet<u32> {
         .collect()
 }
 
-/// Ctrl-C drains like SIGTERM and exits 0.
-#[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_3_ctrl_c_drains() {
-    let mut gateway = Gateway::quickstart(&[]).await;
-    gateway.process.signal(Signal::Int).unwrap();
-    assert_eq!(ended(&mut gateway, Duration::from_secs(10)).await, Some(0));
-    let line = gateway.process.line("delivered", PATIENCE).await;
-    assert!(line.is_some(), "{:?}", gateway.process.stderr());
-}
-
 /// SIGHUP is no end: it is answered in the log, and the gateway goes on and drains when it is asked to.
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_sighup_is_answered_and_ends_nothing() {
@@ -68,25 +54,6 @@ async fn gateway_7_4_sighup_is_answered_and_ends_nothing() {
     assert_eq!(code, Some(0), "{stderr}");
     gateway.process.signal(Signal::Term).unwrap();
     assert_eq!(ended(&mut gateway, Duration::from_secs(10)).await, Some(0));
-}
-
-/// SIGQUIT writes the state into the log, one line for the process and one for each route, and ends at once.
-#[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_3_sigquit_dumps_the_state_and_ends_at_once() {
-    let mut gateway = Gateway::quickstart(&[]).await;
-    let begun = Instant::now();
-    gateway.process.signal(Signal::Quit).unwrap();
-    assert_eq!(ended(&mut gateway, Duration::from_secs(5)).await, Some(4));
-    assert!(begun.elapsed() < Duration::from_secs(3), "no drain");
-    let dumped = |what: &str| {
-        gateway
-            .process
-            .stderr()
-            .iter()
-            .any(|line| line.contains("state dump") && line.contains(what))
-    };
-    assert!(eventually(|| dumped("fingerprint"), PATIENCE).await);
-    assert!(dumped("conservation") || dumped("difference"), "a route");
 }
 
 /// Work that cannot end is cut at the drain's deadline: exit 4. A second signal does not wait for it.
@@ -123,19 +90,6 @@ async fn gateway_7_3_work_left_is_exit_4_and_a_second_signal_cuts() {
         assert!(acked(&publisher).is_empty(), "nothing was acknowledged");
         publisher.signal(Signal::Kill).unwrap();
     }
-}
-
-/// A configuration that cannot be honoured is exit 3, before anything is opened.
-#[tokio::test(flavor = "multi_thread")]
-async fn gateway_3_a_bad_configuration_is_exit_3() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("gateway.toml");
-    std::fs::write(&file, "[gateway]\ndata_dir = \"data\"\nnonsense = 1\n").unwrap();
-    let arguments = ["--config", file.to_str().unwrap(), "run"];
-    let (code, _, stderr) = finish(bin("weida-gateway").unwrap(), &arguments, b"").await;
-    assert_eq!(code, Some(3), "{stderr}");
-    assert!(stderr.contains("nonsense"), "{stderr}");
-    assert!(!folder.path().join("data").exists());
 }
 
 /// The gateway ends in mid-flow and comes back at the same address: nothing that was acknowledged is missing at the peer, and

@@ -10,9 +10,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::{Process, eventually, eventually_some};
 
-use crate::accepted::{Client, puback, publish};
-use crate::at_least_once::{MESSAGES, Peer, configuration, publisher};
+use crate::at_least_once::{MESSAGES, configuration, publisher};
+use crate::counting_peer::Peer;
 use crate::outages::Broker;
+use crate::raw_mqtt::{Client, puback, publish};
 use crate::world::{Gateway, PATIENCE, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;

@@ -12,7 +12,7 @@ use weida::{
 };
 use weida_testkit::{Direction, FreePort, Process, Ready, TcpRelay, eventually};
 
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::world::{Gateway, PATIENCE, admin_port, finish};
 
 /// As many as Mosquitto sends before the first is acknowledged.

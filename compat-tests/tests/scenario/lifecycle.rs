@@ -1,45 +1,12 @@
-//! Start, probes, drain.
+//! Draining on SIGTERM.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use weida_testkit::{Process, Signal, bin};
+use weida_testkit::{Process, Signal};
 
-use crate::world::{Gateway, PATIENCE, finish};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn item_16_status_answers_for_scripts() {
-    let gateway = Gateway::quickstart(&[]).await;
-    let binary = bin("weida-gateway").unwrap();
-    let line = gateway
-        .process
-        .stdout()
-        .into_iter()
-        .find(|line| line.starts_with('{'))
-        .unwrap();
-    let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
-    let admin = ready["admin"].as_str().unwrap();
-    for probe in ["--ready", "--live"] {
-        let (code, out, stderr) = finish(&binary, &["status", probe, "--url", admin], b"").await;
-        assert_eq!(code, Some(0), "{stderr}");
-        assert!(out.is_empty(), "a probe is silent");
-    }
-    let (code, out, _) = finish(&binary, &["status", "--json", "--url", admin], b"").await;
-    assert_eq!(code, Some(0));
-    let status: serde_json::Value = serde_json::from_str(&out).unwrap();
-    assert_eq!(
-        status["detail"]["status"]["fingerprint"],
-        gateway.fingerprint.as_str()
-    );
-    let (code, _, _) = finish(
-        &binary,
-        &["status", "--ready", "--url", "http://127.0.0.1:1"],
-        b"",
-    )
-    .await;
-    assert_eq!(code, Some(7), "nobody listens there");
-}
+use crate::world::{Gateway, PATIENCE};
 
 /// SIGTERM under load: out inside the bound, with the protocol's goodbye and one summary line.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,21 +2,19 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
-mod accepted;
 mod across;
 mod at_least_once;
 mod beside;
 mod bridged;
 mod capture;
 mod certificates;
+#[path = "../shared/counting_peer.rs"]
+mod counting_peer;
 mod crashes;
 mod crossings;
 mod crowds;
 mod endings;
 mod endurance;
-#[expect(dead_code, reason = "its `main` is for whoever runs it")]
-#[path = "../../examples/rumqttd.rs"]
-mod example;
 mod identity;
 mod killed;
 mod lifecycle;
@@ -24,16 +22,20 @@ mod links;
 mod losses;
 mod nats;
 mod nodes;
-mod operators;
 mod outages;
 mod questions;
 mod quickstart;
 mod rabbit;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/raw_mqtt.rs"]
+mod raw_mqtt;
 #[path = "../shared/raw_server.rs"]
 mod raw_server;
 mod reloads;
 mod renewals;
 mod rings;
+#[path = "../shared/rumqttd.rs"]
+mod rumqttd;
 mod sockets;
 mod spilled;
 mod storms;
@@ -42,4 +44,6 @@ mod told;
 mod traces;
 mod upgrade;
 mod uses;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/world.rs"]
 mod world;

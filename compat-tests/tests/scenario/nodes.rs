@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use weida::{Runtime, RuntimeConfig};
 use weida_testkit::{FreePort, Process, Ready, bin, eventually};
 
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::killed::{pusher, told};
 use crate::world::{Gateway, PATIENCE, admin_port, finish};
 

@@ -7,9 +7,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use weida_testkit::{FreePort, Process, Ready, Signal, TcpRelay, eventually, eventually_some};
 
-use crate::accepted::{Client, common, publish};
-use crate::at_least_once::{Peer, publisher_of};
-use crate::world::{Gateway, PATIENCE, finish, is_long, report};
+use crate::at_least_once::publisher_of;
+use crate::counting_peer::Peer;
+use crate::raw_mqtt::{Client, publish};
+use crate::world::{Gateway, PATIENCE, common, finish, is_long, report};
 
 /// Mosquitto in a folder and on a port that another one may have had.
 pub(crate) struct Broker {
@@ -235,50 +236,6 @@ async fn scenario_4_a_frozen_broker_shows_and_is_found_again() {
         begun.elapsed()
     );
     report("a frozen broker", &format!("noticed after {noticed:?}"));
-    gateway.law_holds().await;
-}
-
-/// The queue of a route is full and its sources stand still; when the destination returns everything moves again, and nobody did
-/// anything about it.
-#[tokio::test(flavor = "multi_thread")]
-async fn scenario_6_a_full_queue_empties_by_itself() {
-    const EACH: u16 = 50;
-    let mut peer = Peer::start().await;
-    peer.leave().await;
-    let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let text = common(&format!(
-        r##"
-[[route]]
-name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
-to = {{ weida = "{url}", pattern = "push" }}
-in_flight = 10
-buffer = {{ messages = 90 }}
-"##
-    ));
-    let gateway = Gateway::run(&text).await;
-    let mut clients = Vec::new();
-    for client in 0..10 {
-        let mut connected = Client::connect(gateway.mqtt_port, &format!("c{client}")).await;
-        for id in 1..=EACH {
-            let number = (client * EACH + id).to_string();
-            let packet = publish("plant/7/count", id, number.as_bytes());
-            connected.say(&packet).await;
-        }
-        clients.push(connected);
-    }
-    let queued = r#"weida_gateway_route_queued{route="readings"}"#;
-    gateway.metric_reaches(queued, 100.0).await;
-    let held = gateway.metric(queued).await.unwrap();
-    assert!(held <= 101.0, "{held} in a queue of 100");
-    peer.come_back().await;
-    let all = usize::from(EACH) * clients.len();
-    let arrived = eventually(|| peer.distinct() == all, PATIENCE).await;
-    println!(
-        "{held} of {all} were in the queue, {} arrived",
-        peer.distinct()
-    );
-    assert!(arrived, "{} of {all}", peer.distinct());
     gateway.law_holds().await;
 }
 

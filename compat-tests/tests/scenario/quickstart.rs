@@ -156,22 +156,6 @@ async fn gateway_rule_6_a_quickstart_says_why_a_client_was_cut() {
     assert!(process.is_running());
 }
 
-/// `--demo` shows a message each way without any foreign client.
-#[tokio::test(flavor = "multi_thread")]
-async fn item_16_the_demo_publishes_and_receives_by_itself() {
-    let gateway = Gateway::quickstart(&["--demo"]).await;
-    let line = gateway
-        .process
-        .stdout()
-        .into_iter()
-        .find(|line| line.starts_with('{'))
-        .unwrap();
-    let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
-    assert_eq!(ready["demo"].as_array().unwrap().len(), 5, "{line}");
-    let delivered = r#"weida_gateway_route_delivered_total{route="mqtt-to-amqp"}"#;
-    gateway.metric_reaches(delivered, 5.0).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_server_the_demo_crosses_to_nats_too() {
     let server = NatsServer::start(NatsVersion::Current).await;

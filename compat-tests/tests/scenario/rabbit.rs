@@ -21,7 +21,7 @@ use weida_testkit::{FreePort, Process, Signal, eventually};
 pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::world::{Gateway, PATIENCE, admin_port, finish};
 
 /// A script of the clients, with Debian's own Python, which has the library.

@@ -1,6 +1,5 @@
 //! Another configuration for a running gateway: what may not be changes nothing, what may be costs nobody else anything.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,21 +7,10 @@ use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Subscriber, Trust};
 use weida_testkit::{FreePort, Process, Signal, TestCa, eventually};
 use weida_zmq::{Context, PushSocket};
 
-use crate::at_least_once::{MESSAGES, Peer, publisher};
+use crate::at_least_once::{MESSAGES, publisher};
+use crate::counting_peer::Peer;
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
-
-pub(crate) const GENERATION: &str = "weida_gateway_config_generation";
-
-fn reloads(result: &str) -> String {
-    format!("weida_gateway_reloads_total{{result=\"{result}\"}}")
-}
-
-/// Writes another configuration and asks the gateway to read it.
-pub(crate) fn reload(gateway: &mut Gateway, folder: &Path, configuration: &str) {
-    std::fs::write(folder.join("gateway.toml"), configuration).unwrap();
-    gateway.process.signal(Signal::Hup).unwrap();
-}
+use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, finish, reload, reloads};
 
 async fn subscriber(port: u16, more: &[String]) -> Process {
     let port = port.to_string();
@@ -560,71 +548,6 @@ bind = "127.0.0.1:{admin}"
         assert!(line.is_some(), "{payload}: {:?}", reader.stdout());
     }
     gateway.law_holds().await;
-}
-
-/// A socket that cannot be bound after its configuration has changed is served by the first reload that finds it free, although nothing
-/// else has changed.
-#[tokio::test(flavor = "multi_thread")]
-async fn gateway_7_4_what_a_reload_could_not_open_is_tried_again() {
-    let admin = admin_port();
-    let configuration = |max: &str| {
-        format!(
-            r##"
-[gateway]
-data_dir = "data"
-[[listen]]
-name = "mqtt"
-protocol = "mqtt"
-bind = "127.0.0.1:0"
-auth = ["anonymous"]
-[[listen]]
-name = "jobs"
-protocol = "zmq"
-bind = "ipc://run/jobs"
-pattern = "pull"
-auth = ["anonymous"]
-max_message_bytes = "{max}"
-[[route]]
-name = "work"
-from = {{ socket = "jobs" }}
-to = {{ listen = "mqtt", topic = "jobs" }}
-delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
-listen = "jobs"
-publish = [""]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
-subscribe = ["#"]
-[admin]
-bind = "127.0.0.1:{admin}"
-"##
-        )
-    };
-    let folder = tempfile::tempdir().unwrap();
-    let run = folder.path().join("run");
-    std::fs::create_dir(&run).unwrap();
-    let mut gateway = Gateway::run_in(folder.path().to_owned(), &configuration("1MiB")).await;
-    std::fs::remove_dir_all(&run).unwrap();
-    let next = configuration("512KiB");
-    reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(GENERATION, 2.0).await;
-    assert!(gateway.process.line("LIF012", PATIENCE).await.is_some());
-    reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
-
-    std::fs::create_dir(&run).unwrap();
-    reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(GENERATION, 3.0).await;
-    let push = PushSocket::new(&Context::new()).unwrap();
-    let jobs = format!("ipc://{}", run.join("jobs").display());
-    push.connect(jobs).unwrap();
-    push.send("dig").await.unwrap();
-    let received = r#"weida_gateway_route_received_total{route="work"}"#;
-    gateway.metric_reaches(received, 1.0).await;
-    reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(&reloads("unchanged"), 2.0).await;
 }
 
 fn gateway_url(fingerprint: &str, address: &str) -> String {

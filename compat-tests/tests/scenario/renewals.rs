@@ -5,10 +5,9 @@ use std::time::Duration;
 use weida_testkit::{Process, Ready, eventually};
 use weida_zmq::{Context, PushSocket};
 
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::rabbit::proton;
-use crate::reloads::{GENERATION, reload};
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, reload};
 
 /// A ZeroMQ listener gets another route, another option and another bound: its port and its peers stay, and nobody does anything for it.
 #[tokio::test(flavor = "multi_thread")]

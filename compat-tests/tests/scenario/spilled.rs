@@ -9,7 +9,8 @@ use tokio::task::JoinSet;
 use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
 use weida_testkit::{FreePort, Process, Ready, bin, eventually, eventually_some};
 
-use crate::at_least_once::{Peer, configuration, publisher_of};
+use crate::at_least_once::{configuration, publisher_of};
+use crate::counting_peer::Peer;
 use crate::killed::mosquitto;
 use crate::world::{Gateway, PATIENCE, finish};
 

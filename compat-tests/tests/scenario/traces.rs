@@ -6,8 +6,7 @@ use serde_json::Value;
 use weida::{Runtime, RuntimeConfig, Subscriber, TraceContext, Trust};
 use weida_testkit::{Process, Signal, TestCa, eventually, eventually_some};
 
-use crate::accepted::common;
-use crate::world::{Gateway, PATIENCE, finish, python, script};
+use crate::world::{Gateway, PATIENCE, common, finish, python, script};
 
 const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const UNSAMPLED: &str = "00-1af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use weida_testkit::{Process, Ready, bin, eventually};
 
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::world::{Gateway, PATIENCE, admin_port, finish};
 
 /// Messages that wait, in the spool and in a session each.

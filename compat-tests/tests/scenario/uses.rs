@@ -32,16 +32,3 @@ async fn the_example_hear_answers_a_reading_with_a_command() {
     tokio::time::timeout(PATIENCE, commanded).await.unwrap();
     assert!(hear.line("plant.7.temp 30.5", PATIENCE).await.is_some());
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_examples_peers_and_refuse_run_to_their_end() {
-    for (name, says) in [
-        ("examples/peers", "answered IS ANYBODY THERE?"),
-        ("examples/refuse", "not allowed"),
-    ] {
-        let mut example = Process::builder(bin(name).unwrap()).spawn().await.unwrap();
-        assert!(example.line(says, PATIENCE).await.is_some(), "{name}");
-        let ended = example.wait(PATIENCE).await.unwrap();
-        assert!(ended.is_some_and(|it| it.success()), "{name}");
-    }
-}

@@ -8,7 +8,7 @@ use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
 use weida_testkit::{FreePort, eventually_some};
 
 /// Starts a broker; gives its ports for 3.1.1 and for 5.0 when both answer. It has no end of its own: its threads end with the
-/// process, which runs one test.
+/// process.
 ///
 /// A message with properties that reaches a 3.1.1 subscriber panics its 3.1.1 port, so clients use the port of whoever writes.
 pub(crate) async fn start() -> (u16, u16) {

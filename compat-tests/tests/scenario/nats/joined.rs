@@ -7,8 +7,8 @@ use weida::TransferMeta;
 use weida_testkit::{NatsServer, NatsVersion, Signal};
 
 use super::{Other, pusher, runtime};
-use crate::at_least_once::Peer;
 use crate::beside::{self, Keeper};
+use crate::counting_peer::Peer;
 use crate::world::{Gateway, PATIENCE, admin_port, is_long};
 
 struct Streams(NatsServer, Other);

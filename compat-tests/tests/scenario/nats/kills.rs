@@ -14,7 +14,7 @@ use weida::{
 use weida_testkit::{NatsServer, NatsVersion, eventually};
 
 use super::{Other, runtime};
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::world::{Gateway, PATIENCE, admin_port, is_long, report};
 
 /// Of the server, and of the gateway.

@@ -4,8 +4,7 @@ use weida::TransferMeta;
 use weida_testkit::{NatsServer, NatsVersion};
 
 use super::{Other, pusher, runtime};
-use crate::reloads::{GENERATION, reload};
-use crate::world::{Gateway, admin_port};
+use crate::world::{GENERATION, Gateway, admin_port, reload};
 
 /// The connection, the bounds of the route and the routes beside it change while messages go into a stream: each arrives, once.
 #[tokio::test(flavor = "multi_thread")]

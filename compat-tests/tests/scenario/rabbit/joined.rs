@@ -6,13 +6,13 @@ use lapin::types::AMQPValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::sleep;
-use weida_testkit::{TcpRelay, eventually};
+use weida_testkit::eventually;
 
 use super::{Client, World, beside};
-use crate::at_least_once::Peer;
 use crate::beside::Keeper;
+use crate::counting_peer::Peer;
 use crate::links::proved_push;
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{Gateway, PATIENCE};
 
 /// The port of a broker, and a client there.
 pub(super) struct Queues<'a>(pub(super) u16, pub(super) &'a Client);
@@ -143,37 +143,4 @@ pub(super) async fn gateway_4_an_operator_has_the_broker_dialled_anew(
     assert!(eventually(|| world.peer.seen().contains_key(&6), PATIENCE).await);
     proved_push(gateway).await;
     client.take("down").await;
-}
-
-/// Each dial is reset in its handshake. Many brokers share the ten thousand, which would take minutes for one. [amqp 20.8]
-#[tokio::test(flavor = "multi_thread")]
-async fn amqp_20_08_failed_dials_leave_nothing_behind() {
-    let relay = TcpRelay::start("127.0.0.1:1".parse().unwrap(), 0)
-        .await
-        .unwrap();
-    relay.faults(|it| it.refusing = true);
-    let (at, admin) = (relay.addr(), admin_port());
-    let mut text =
-        format!("[gateway]\ndata_dir = \"data\"\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
-    for number in 0..32 {
-        text += &format!(
-            r#"
-[[broker]]
-name = "b{number}"
-protocol = "amqp091"
-url = "amqp://{at}"
-reconnect = {{ min = "10ms", max = "10ms" }}"#
-        );
-    }
-    let gateway = Gateway::run(&text).await;
-    let resident_after = async |dials| {
-        assert!(
-            eventually(|| relay.accepted() >= dials, PATIENCE * 4).await,
-            "{}",
-            relay.accepted()
-        );
-        gateway.process.resident_bytes().unwrap() >> 20
-    };
-    let (warm, then) = (resident_after(1000).await, resident_after(11_000).await);
-    assert!(then < warm + 32, "{warm} MiB, then {then}");
 }

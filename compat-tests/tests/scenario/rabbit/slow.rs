@@ -7,7 +7,7 @@ use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
 use weida_testkit::eventually;
 
 use super::{Client, World, beside};
-use crate::at_least_once::Peer;
+use crate::counting_peer::Peer;
 use crate::world::{PATIENCE, is_long, report};
 
 /// The default of a route.

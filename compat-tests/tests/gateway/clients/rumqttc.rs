@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::peer::{Connect, LIMIT, Message, Peer};
+use super::peer::{Connect, LIMIT, Message, Peer};
 
 /// Host and transport for a door; a URL or a path where the library wants one.
 fn address(how: &Connect) -> (String, rumqttc::Transport) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use weida_testkit::{Process, Ready, TestCa, bin};
 
-use crate::peer::Door;
+use super::peer::Door;
 
 pub(crate) struct World {
     /// TCP, TLS, WebSocket, WebSocket over TLS, a Unix socket.

@@ -3,7 +3,8 @@
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::{AsyncClient, Event, EventLoop, Incoming as Packet, MqttOptions};
 
-use crate::{End, Incoming, Outgoing, rumqttd};
+use super::{End, Incoming, Outgoing};
+use crate::example::rumqttd;
 
 async fn start_broker(name: &str) -> (String, AsyncClient, EventLoop) {
     let (_, port) = rumqttd::start().await;

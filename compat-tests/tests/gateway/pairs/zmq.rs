@@ -3,7 +3,7 @@
 use weida_testkit::FreePort;
 use zeromq::{PullSocket, PushSocket, Socket as _, SocketRecv as _, SocketSend as _};
 
-use crate::{End, Incoming, Outgoing};
+use super::{End, Incoming, Outgoing};
 
 fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
     let endpoint = format!("tcp://{}", FreePort::take().unwrap().release().unwrap());

@@ -7,106 +7,10 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 
-use crate::world::{Gateway, PATIENCE, admin_port};
-
-/// An MQTT 3.1.1 client that acknowledges when it is told to.
-pub(crate) struct Client(TcpStream);
-
-impl Client {
-    pub(crate) async fn connect(port: u16, id: &str) -> Self {
-        let mut client = Self(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
-        let mut connect = vec![0x10, 12 + id.len() as u8, 0, 4];
-        connect.extend_from_slice(b"MQTT\x04\x02\x00\x00\x00");
-        connect.push(id.len() as u8);
-        connect.extend_from_slice(id.as_bytes());
-        client.say(&connect).await;
-        client.hears(&[0x20, 0x02, 0x00, 0x00]).await;
-        client
-    }
-
-    pub(crate) async fn say(&mut self, bytes: &[u8]) {
-        self.0.write_all(bytes).await.unwrap();
-    }
-
-    /// Exactly these bytes come next.
-    pub(crate) async fn hears(&mut self, expected: &[u8]) {
-        let mut found = vec![0; expected.len()];
-        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
-        read.await.expect("an answer in time").unwrap();
-        assert_eq!(found, expected);
-    }
-
-    /// A message comes next; its packet identifier.
-    pub(crate) async fn takes(&mut self, topic: &str, payload: &[u8]) -> u16 {
-        let expected = publish(topic, 0, payload);
-        let mut found = vec![0; expected.len()];
-        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
-        read.await.expect("a message in time").unwrap();
-        let at = topic.len() + 5;
-        let id = [at - 1, at].map(|at| std::mem::take(&mut found[at]));
-        assert_eq!(found, expected);
-        u16::from_be_bytes(id)
-    }
-
-    /// Nothing comes within `moment`.
-    async fn hears_nothing(&mut self, moment: Duration) {
-        let mut found = [0; 64];
-        let read = tokio::time::timeout(moment, self.0.read(&mut found)).await;
-        assert!(read.is_err(), "{found:?}");
-    }
-
-    pub(crate) async fn subscribe(&mut self, filter: &str) {
-        let mut subscribe = vec![0x82, 5 + filter.len() as u8, 0, 1, 0, filter.len() as u8];
-        subscribe.extend_from_slice(filter.as_bytes());
-        subscribe.push(1);
-        self.say(&subscribe).await;
-        self.hears(&[0x90, 3, 0, 1, 1]).await;
-    }
-}
-
-/// PUBLISH with QoS 1.
-pub(crate) fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
-    let len = (topic.len() + payload.len()) as u8 + 4;
-    let mut packet = vec![0x32, len, 0, topic.len() as u8];
-    packet.extend_from_slice(topic.as_bytes());
-    packet.extend_from_slice(&id.to_be_bytes());
-    packet.extend_from_slice(payload);
-    packet
-}
-
-pub(crate) fn puback(id: u16) -> [u8; 4] {
-    let [high, low] = id.to_be_bytes();
-    [0x40, 2, high, low]
-}
-
-pub(crate) fn common(rest: &str) -> String {
-    format!(
-        r##"
-[gateway]
-data_dir = "data"
-[identity]
-key_file = "data/identity.key"
-[[listen]]
-name = "mqtt"
-protocol = "mqtt"
-bind = "127.0.0.1:0"
-auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
-publish = ["#"]
-subscribe = ["#"]
-[admin]
-bind = "127.0.0.1:{admin}"
-{rest}
-"##,
-        admin = admin_port()
-    )
-}
+use crate::raw_mqtt::{Client, puback, publish};
+use crate::world::{Gateway, PATIENCE, common};
 
 /// Takes what peers push and hands it to MQTT subscribers.
 async fn far() -> Gateway {

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use weida_published::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::FreePort;
 
-use crate::{End, Incoming, Outgoing};
+use super::{End, Incoming, Outgoing};
 
 pub(crate) async fn source(mut outgoing: Outgoing) -> End {
     let gateway = Identity::generate().unwrap();

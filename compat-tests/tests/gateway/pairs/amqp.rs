@@ -10,7 +10,7 @@ use fe2o3_amqp::{Connection, Receiver, Sender, Session};
 use tokio::net::TcpStream;
 use weida_testkit::FreePort;
 
-use crate::{End, Incoming, Outgoing};
+use super::{End, Incoming, Outgoing};
 
 fn listener(name: &str, permission: &str) -> (String, SocketAddr) {
     let address = FreePort::take().unwrap().release().unwrap();

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, eventually_some};
+use weida_testkit::{Process, Ready, Signal, bin, eventually_some};
 
 /// Longest that a step of a scenario may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -326,4 +326,46 @@ pub(crate) fn script(name: &str) -> String {
         .to_str()
         .unwrap()
         .to_owned()
+}
+
+pub(crate) fn common(rest: &str) -> String {
+    format!(
+        r##"
+[gateway]
+data_dir = "data"
+[identity]
+key_file = "data/identity.key"
+[[listen]]
+name = "mqtt"
+protocol = "mqtt"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+[[grant]]
+who = ["anonymous"]
+listen = "mqtt"
+publish = ["#"]
+subscribe = ["#"]
+[admin]
+bind = "127.0.0.1:{admin}"
+{rest}
+"##,
+        admin = admin_port()
+    )
+}
+
+pub(crate) async fn ended(gateway: &mut Gateway, within: Duration) -> Option<i32> {
+    let status = gateway.process.wait(within).await.unwrap();
+    status.expect("it ends inside the bound").code()
+}
+
+pub(crate) const GENERATION: &str = "weida_gateway_config_generation";
+
+pub(crate) fn reloads(result: &str) -> String {
+    format!("weida_gateway_reloads_total{{result=\"{result}\"}}")
+}
+
+/// Writes another configuration and asks the gateway to read it.
+pub(crate) fn reload(gateway: &mut Gateway, folder: &Path, configuration: &str) {
+    std::fs::write(folder.join("gateway.toml"), configuration).unwrap();
+    gateway.process.signal(Signal::Hup).unwrap();
 }

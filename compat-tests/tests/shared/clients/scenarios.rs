@@ -2,8 +2,8 @@
 
 use futures_util::FutureExt as _;
 
-use crate::peer::{Connect, Door, Message, Peer, Version};
-use crate::world::World;
+use super::peer::{Connect, Door, Message, Peer, Version};
+use super::world::World;
 
 /// Runs every row; a failure names client version and row, and does not keep the others from running.
 pub(crate) async fn run_all<P: Peer>(peer: &mut P, versions: &[Version]) {

@@ -1,0 +1,3 @@
+//! AMQP 0-9-1 tests that need no RabbitMQ server.
+
+mod joined;

@@ -1,0 +1,70 @@
+//! A configuration reload that fails in part.
+
+use weida_zmq::{Context, PushSocket};
+
+use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, reload, reloads};
+
+/// A socket that cannot be bound after its configuration has changed is served by the first reload that finds it free, although nothing
+/// else has changed.
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_7_4_what_a_reload_could_not_open_is_tried_again() {
+    let admin = admin_port();
+    let configuration = |max: &str| {
+        format!(
+            r##"
+[gateway]
+data_dir = "data"
+[[listen]]
+name = "mqtt"
+protocol = "mqtt"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+[[listen]]
+name = "jobs"
+protocol = "zmq"
+bind = "ipc://run/jobs"
+pattern = "pull"
+auth = ["anonymous"]
+max_message_bytes = "{max}"
+[[route]]
+name = "work"
+from = {{ socket = "jobs" }}
+to = {{ listen = "mqtt", topic = "jobs" }}
+delivery = "at-most-once"
+[[grant]]
+who = ["anonymous"]
+listen = "jobs"
+publish = [""]
+[[grant]]
+who = ["anonymous"]
+listen = "mqtt"
+subscribe = ["#"]
+[admin]
+bind = "127.0.0.1:{admin}"
+"##
+        )
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let run = folder.path().join("run");
+    std::fs::create_dir(&run).unwrap();
+    let mut gateway = Gateway::run_in(folder.path().to_owned(), &configuration("1MiB")).await;
+    std::fs::remove_dir_all(&run).unwrap();
+    let next = configuration("512KiB");
+    reload(&mut gateway, folder.path(), &next);
+    gateway.metric_reaches(GENERATION, 2.0).await;
+    assert!(gateway.process.line("LIF012", PATIENCE).await.is_some());
+    reload(&mut gateway, folder.path(), &next);
+    gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
+
+    std::fs::create_dir(&run).unwrap();
+    reload(&mut gateway, folder.path(), &next);
+    gateway.metric_reaches(GENERATION, 3.0).await;
+    let push = PushSocket::new(&Context::new()).unwrap();
+    let jobs = format!("ipc://{}", run.join("jobs").display());
+    push.connect(jobs).unwrap();
+    push.send("dig").await.unwrap();
+    let received = r#"weida_gateway_route_received_total{route="work"}"#;
+    gateway.metric_reaches(received, 1.0).await;
+    reload(&mut gateway, folder.path(), &next);
+    gateway.metric_reaches(&reloads("unchanged"), 2.0).await;
+}

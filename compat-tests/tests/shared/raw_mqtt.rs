@@ -1,0 +1,121 @@
+//! MQTT 3.1.1 written by hand, for tests that control every packet.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::world::PATIENCE;
+
+/// An MQTT 3.1.1 client that acknowledges when it is told to.
+pub(crate) struct Client(TcpStream);
+
+impl Client {
+    pub(crate) async fn connect(port: u16, id: &str) -> Self {
+        let mut client = Self(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+        let mut connect = vec![0x10, 12 + id.len() as u8, 0, 4];
+        connect.extend_from_slice(b"MQTT\x04\x02\x00\x00\x00");
+        connect.push(id.len() as u8);
+        connect.extend_from_slice(id.as_bytes());
+        client.say(&connect).await;
+        client.hears(&[0x20, 0x02, 0x00, 0x00]).await;
+        client
+    }
+
+    pub(crate) async fn say(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.unwrap();
+    }
+
+    /// Exactly these bytes come next.
+    pub(crate) async fn hears(&mut self, expected: &[u8]) {
+        let mut found = vec![0; expected.len()];
+        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
+        read.await.expect("an answer in time").unwrap();
+        assert_eq!(found, expected);
+    }
+
+    /// A message comes next; its packet identifier.
+    pub(crate) async fn takes(&mut self, topic: &str, payload: &[u8]) -> u16 {
+        let expected = publish(topic, 0, payload);
+        let mut found = vec![0; expected.len()];
+        let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
+        read.await.expect("a message in time").unwrap();
+        let at = topic.len() + 5;
+        let id = [at - 1, at].map(|at| std::mem::take(&mut found[at]));
+        assert_eq!(found, expected);
+        u16::from_be_bytes(id)
+    }
+
+    /// Nothing comes within `moment`.
+    pub(crate) async fn hears_nothing(&mut self, moment: Duration) {
+        let mut found = [0; 64];
+        let read = tokio::time::timeout(moment, self.0.read(&mut found)).await;
+        assert!(read.is_err(), "{found:?}");
+    }
+
+    pub(crate) async fn subscribe(&mut self, filter: &str) {
+        let mut subscribe = vec![0x82, 5 + filter.len() as u8, 0, 1, 0, filter.len() as u8];
+        subscribe.extend_from_slice(filter.as_bytes());
+        subscribe.push(1);
+        self.say(&subscribe).await;
+        self.hears(&[0x90, 3, 0, 1, 1]).await;
+    }
+}
+
+/// PUBLISH with QoS 1.
+pub(crate) fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
+    let len = (topic.len() + payload.len()) as u8 + 4;
+    let mut packet = vec![0x32, len, 0, topic.len() as u8];
+    packet.extend_from_slice(topic.as_bytes());
+    packet.extend_from_slice(&id.to_be_bytes());
+    packet.extend_from_slice(payload);
+    packet
+}
+
+pub(crate) fn puback(id: u16) -> [u8; 4] {
+    let [high, low] = id.to_be_bytes();
+    [0x40, 2, high, low]
+}
+
+/// CONNECT of MQTT 3.1.1 with a clean session; a login makes it longer.
+pub(crate) fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
+    let flags = if login.is_some() { 0xC2 } else { 0x02 };
+    let mut body = text("MQTT");
+    body.extend([4, flags, 0, 60]);
+    body.extend(text(client));
+    if let Some((user, password)) = login {
+        body.extend(text(user));
+        body.extend(text(password));
+    }
+    packet(0x10, &body)
+}
+
+pub(crate) fn text(text: &str) -> Vec<u8> {
+    let length = u16::try_from(text.len()).unwrap();
+    [&length.to_be_bytes(), text.as_bytes()].concat()
+}
+
+pub(crate) fn packet(first: u8, body: &[u8]) -> Vec<u8> {
+    let mut packet = vec![first];
+    let mut rest = body.len();
+    loop {
+        let low = u8::try_from(rest % 128).unwrap();
+        rest /= 128;
+        packet.push(if rest > 0 { low | 0x80 } else { low });
+        if rest == 0 {
+            break;
+        }
+    }
+    packet.extend_from_slice(body);
+    packet
+}
+
+/// A connected client, and the return code that it got.
+pub(crate) async fn session(port: u16, connect: &[u8]) -> (TcpStream, u8) {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    stream.write_all(connect).await.unwrap();
+    let mut connack = [0; 4];
+    let answered = tokio::time::timeout(PATIENCE, stream.read_exact(&mut connack));
+    answered.await.unwrap().unwrap();
+    (stream, connack[3])
+}

@@ -1,0 +1,37 @@
+//! What a subscriber of the `zeromq` crate sees when our XPUB refuses it.
+
+use tokio::time::timeout;
+use weida_zmq::{Context, RefuseOutcome, SocketOptions, XPubEvent, XPubSocket};
+
+use crate::LIMIT;
+
+/// The `zeromq` crate announces ZMTP 3.0: it hears no reason, only the end, comes back by itself and is slowed down.
+#[tokio::test]
+async fn zmq_14_the_zeromq_crate_is_closed_without_a_reason_and_comes_back() {
+    use zeromq::{Socket, SocketRecv};
+
+    let context = Context::new();
+    let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
+    let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
+    let mut refused = zeromq::SubSocket::new();
+    refused.connect(endpoint.as_str()).await.unwrap();
+    refused.subscribe("secret").await.unwrap();
+    let refuse = async {
+        for _ in 0..3 {
+            loop {
+                if let XPubEvent::Subscribe { .. } = xpub.recv().await.unwrap() {
+                    break;
+                }
+            }
+            let outcome = xpub.refuse("not allowed").unwrap();
+            assert_eq!(outcome, RefuseOutcome::ClosedWithoutReason);
+            xpub.send("secret").await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = async { timeout(LIMIT, refuse).await.unwrap() } => {}
+        leaked = refused.recv() => panic!("{leaked:?}"),
+    }
+    assert_eq!(xpub.counters().refused, 3);
+    assert_eq!(xpub.topics_count(), 0);
+}
