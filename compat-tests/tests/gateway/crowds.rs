@@ -227,7 +227,8 @@ to = {{ weida = "{url}", pattern = "push" }}
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_28_half_open_clients_cost_little() {
     const EACH: usize = 200;
-    let folder = tempfile::tempdir().unwrap().keep();
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path().to_owned();
     let authority = TestCa::new().unwrap();
     let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
     let (cert, key) = own.write_to(&folder, "server").unwrap();

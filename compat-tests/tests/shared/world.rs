@@ -37,6 +37,8 @@ pub(crate) struct Gateway {
     pub(crate) weida: String,
     pub(crate) fingerprint: String,
     pub(crate) admin: String,
+    /// Removed after the process has ended.
+    _folder: Option<tempfile::TempDir>,
 }
 
 impl Gateway {
@@ -78,13 +80,18 @@ impl Gateway {
             fingerprint: text("fingerprint"),
             admin: text("admin"),
             process,
+            _folder: None,
         }
     }
 
     /// `run` with this configuration; listeners in it bind port 0 and are found through the admin API.
     pub(crate) async fn run(configuration: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        Self::run_in(folder.keep(), configuration).await
+        let gateway = Self::run_in(folder.path().to_owned(), configuration).await;
+        Self {
+            _folder: Some(folder),
+            ..gateway
+        }
     }
 
     /// The same in a folder that outlives the process.
@@ -128,6 +135,7 @@ impl Gateway {
             fingerprint,
             admin,
             process,
+            _folder: None,
         }
     }
 
