@@ -14,13 +14,13 @@ group mqtt "Mosquitto, Paho, aiomqtt and MQTT.js" "mosquitto node"
 group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
-group zmq "libzmq, through C and pyzmq" "libzmq"
+group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
 group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
 group tools "Helm chart, book, GitHub workflows" "conda-tools"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "mosquitto rabbitmq proton libzmq"
+group benchmarks "one short run of each benchmark" "mosquitto rabbitmq proton libzmq make"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
@@ -33,6 +33,7 @@ prerequisite rabbitmq apt 90 "rabbitmq-server" "/usr/lib/rabbitmq/bin/rabbitmq-s
 prerequisite proton apt 5 "python3-qpid-proton libqpid-proton11-dev" \
     "/usr/lib/python3/dist-packages/proton /usr/include/proton/proactor.h"
 prerequisite libzmq apt 25 "libzmq3-dev" "/usr/include/zmq.h"
+prerequisite make apt 2 "make" "make"
 prerequisite openssl apt 5 "openssl" "openssl"
 prerequisite chromium apt 550 "chromium" "chromium"
 prerequisite prometheus apt 110 "prometheus" "promtool"

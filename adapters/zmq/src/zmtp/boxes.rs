@@ -2,9 +2,9 @@
 //!
 //! With the feature `libsodium` they are made by that library, whose ciphers work on several blocks at a time.
 
-#[cfg(any(test, not(feature = "libsodium")))]
+#[cfg(not(feature = "libsodium"))]
 mod pure;
-#[cfg(any(test, feature = "libsodium"))]
+#[cfg(feature = "libsodium")]
 mod sodium;
 
 #[cfg(not(feature = "libsodium"))]
@@ -21,32 +21,10 @@ mod tests {
     use crypto_secretbox::aead::{AeadInPlace, KeyInit};
     use proptest::prelude::*;
 
-    use super::{TAG_BYTES, pure, sodium};
-
-    /// The same questions for both, which have no trait in common.
-    macro_rules! is_that_of_the_library {
-        ($boxes:expr, $counter:expr, $plain:expr, $tag:expr, $text:expr, $wrong:expr) => {
-            let (boxes, counter) = ($boxes, $counter);
-            let mut sealed = [&[0; TAG_BYTES][..], $plain].concat();
-            boxes.seal(counter, &mut sealed);
-            prop_assert_eq!(&sealed[..TAG_BYTES], $tag);
-            prop_assert_eq!(&sealed[TAG_BYTES..], $text);
-
-            let mut wrong = sealed.clone();
-            let at = $wrong % wrong.len();
-            wrong[at] ^= 1;
-            let untouched = wrong.clone();
-            prop_assert!(!boxes.open(counter, &mut wrong));
-            prop_assert_eq!(wrong, untouched, "a box that is not opened stays as it is");
-            prop_assert!(!boxes.open(counter.wrapping_add(1), &mut sealed));
-            prop_assert!(!boxes.open(counter, &mut [0; TAG_BYTES - 1]));
-            prop_assert!(boxes.open(counter, &mut sealed));
-            prop_assert_eq!(&sealed[TAG_BYTES..], $plain);
-        };
-    }
+    use super::{Boxes, TAG_BYTES};
 
     proptest! {
-        /// The library that does everything anew for each box makes the same ones.
+        /// Checks the implementation that the `libsodium` feature selects against `crypto_secretbox`.
         #[test]
         fn zmq_3_3_boxes_are_those_of_the_library(
             shared: [u8; 32],
@@ -61,10 +39,22 @@ mod tests {
             let library = XSalsa20Poly1305::new(&shared.into());
             let mut text = plain.clone();
             let tag = library.encrypt_in_place_detached(&nonce.into(), b"", &mut text).unwrap();
-            let pure = pure::Boxes::new(&shared, &prefix);
-            is_that_of_the_library!(&pure, counter, &plain[..], &tag[..], &text[..], wrong);
-            let sodium = sodium::Boxes::new(&shared, &prefix);
-            is_that_of_the_library!(&sodium, counter, &plain[..], &tag[..], &text[..], wrong);
+
+            let boxes = Boxes::new(&shared, &prefix);
+            let mut sealed = [&[0; TAG_BYTES][..], &plain].concat();
+            boxes.seal(counter, &mut sealed);
+            prop_assert_eq!(&sealed[..TAG_BYTES], &tag[..]);
+            prop_assert_eq!(&sealed[TAG_BYTES..], &text[..]);
+
+            let mut corrupt = sealed.clone();
+            corrupt[wrong % sealed.len()] ^= 1;
+            let before = corrupt.clone();
+            prop_assert!(!boxes.open(counter, &mut corrupt));
+            prop_assert_eq!(corrupt, before, "a rejected box is left unchanged");
+            prop_assert!(!boxes.open(counter.wrapping_add(1), &mut sealed));
+            prop_assert!(!boxes.open(counter, &mut [0; TAG_BYTES - 1]));
+            prop_assert!(boxes.open(counter, &mut sealed));
+            prop_assert_eq!(&sealed[TAG_BYTES..], &plain[..]);
         }
     }
 }
