@@ -106,6 +106,10 @@ async fn a_program_that_is_not_there_is_named() {
 
 #[tokio::test]
 async fn ready_on_a_port_waits_for_the_listener() {
+    // A child that another test is starting holds a copy of the socket until it calls exec.
+    if !crate::in_own_process() {
+        return;
+    }
     let port = crate::FreePort::take().unwrap();
     let addr = port.addr().unwrap();
     // Connects succeed as soon as somebody listens; here that is the held port itself.
