@@ -446,6 +446,7 @@ fn station(
         .chain(egress.map(|it| (Direction::Egress, it.route.id.clone())));
     Ok(Arc::new(Station {
         config: socket.clone(),
+        early_events: Mutex::new(Some(handle.monitor(u32::MAX))),
         socket: handle,
         metrics,
         fabric: Arc::clone(fabric),

@@ -21,7 +21,7 @@ use crate::context::{Context, lock};
 use crate::core::{PeerKey, Received};
 use crate::engine::EndpointState;
 use crate::message::{Message, PeerInfo};
-use crate::monitor::{EventKind, MonitorEvent};
+use crate::monitor::{EventKind, MonitorEvent, MonitorStream};
 use crate::socket::handle::{Handle, message};
 use crate::zmtp::ProtocolCode;
 
@@ -45,6 +45,8 @@ pub(super) struct Station {
     /// Owns the tasks of the socket.
     pub(super) context: Context,
     pub(super) known: Mutex<HashMap<u64, Entry>>,
+    /// Subscribed before the socket binds or connects, so that `watch` counts the first connection.
+    pub(super) early_events: Mutex<Option<MonitorStream>>,
 }
 
 /// A connection, with its line in the roster where it is a listener's.
@@ -245,7 +247,8 @@ impl Station {
 
     /// Follows the connections until the socket is closed.
     pub(super) async fn watch(&self) {
-        let mut events = self.socket.monitor(u32::MAX);
+        let early = lock(&self.early_events).take();
+        let mut events = early.unwrap_or_else(|| self.socket.monitor(u32::MAX));
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
@@ -439,6 +442,7 @@ mod tests {
             routes: Vec::new(),
             context,
             known: Mutex::default(),
+            early_events: Mutex::default(),
         });
         let shared = Arc::clone(&station.socket.shared);
         let (key, peer) = lock(&shared.core).attach(NewPeer::anybody(None)).unwrap();
