@@ -90,7 +90,7 @@ delivery = "at-most-once"
     gateway.law_holds().await;
 }
 
-/// Ten times what a route may send arrives in a moment: nothing is dropped, the sources wait, and soon afterwards nobody does.
+/// A burst of ten times the rate limit causes backpressure but no drops, and the route recovers.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_25_a_burst_is_absorbed() {
     const CAPACITY: usize = 500;

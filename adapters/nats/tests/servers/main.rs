@@ -1,4 +1,4 @@
-//! The connector against real servers: the system's nats-server and a current one. [nats 19]
+//! The connector against real servers: the system's nats-server and a current one.
 //!
 //! Each test runs with both, because they differ in what they know and in how they say no; where versions between them have ways of
 //! their own, with those too.

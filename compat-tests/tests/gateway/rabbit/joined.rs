@@ -4,7 +4,7 @@ use weida_testkit::{TcpRelay, eventually};
 
 use crate::world::{Gateway, PATIENCE, admin_port};
 
-/// Each dial is reset in its handshake. Many brokers share the ten thousand, which would take minutes for one. [amqp 20.8]
+/// Each dial is reset in its handshake. Many brokers share the ten thousand, which would take minutes for one.
 #[tokio::test(flavor = "multi_thread")]
 async fn amqp_20_08_failed_dials_leave_nothing_behind() {
     let relay = TcpRelay::start("127.0.0.1:1".parse().unwrap(), 0)
