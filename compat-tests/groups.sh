@@ -16,6 +16,7 @@ group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node o
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
 group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq"
+group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
 group tools "Helm chart, book, GitHub workflows" "conda-tools"

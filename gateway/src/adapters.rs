@@ -5,6 +5,7 @@ mod series;
 use std::sync::Arc;
 
 use weida_amqp::amqp10::Termini;
+use weida_bridge::GatewayId;
 
 use crate::config::Config;
 use crate::logins::AllLogins;
@@ -18,10 +19,11 @@ pub(crate) fn plans(
     config: &Config,
     logins: &AllLogins,
     termini: Option<&Arc<Termini>>,
+    own: GatewayId,
 ) -> Vec<Plan> {
     let mut plans = zmq::plans(config, logins);
     plans.extend(nats::plans(config));
-    plans.extend(amqp::plans(config, logins, termini));
+    plans.extend(amqp::plans(config, logins, termini, own));
     plans
 }
 

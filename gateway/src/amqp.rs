@@ -14,10 +14,10 @@ use weida_amqp::amqp10::config::{
 };
 use weida_amqp::amqp10::{KeptLink, Listeners, Renewed, Termini};
 use weida_amqp::amqp091::{
-    BrokerMetrics, Connector, ConnectorConfig, DeadLetter, ExchangeSink, QueueSource,
+    BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource,
 };
 use weida_amqp::metrics::{Kind, Sample};
-use weida_bridge::Fabric;
+use weida_bridge::{Fabric, GatewayId};
 
 use crate::config::Config;
 use crate::config::valid::{
@@ -38,6 +38,7 @@ pub(crate) fn plans(
     config: &Config,
     logins: &AllLogins,
     termini: Option<&Arc<Termini>>,
+    own: GatewayId,
 ) -> Vec<Plan> {
     let all = connector(config);
     let brokers = config.brokers.iter().filter(|it| it.amqp091().is_some());
@@ -89,7 +90,7 @@ pub(crate) fn plans(
             make: Box::new(move |seam| serves(one, seam)),
         }
     });
-    let nodes = nodes::plans(config);
+    let nodes = nodes::plans(config, own);
     brokers.chain(listeners).chain(nodes).collect()
 }
 
@@ -207,7 +208,7 @@ fn view(name: &Arc<str>, metrics: &BrokerMetrics, required: bool) -> BrokerView 
         protocol: "amqp091",
         version: None,
         state: status.state.as_str(),
-        reason: status.reason,
+        reason: status.reason.map(Into::into),
         since: status.since,
         connects: metrics.connects.get(),
         in_flight: metrics.in_flight.get(),
@@ -255,20 +256,7 @@ fn source(route: &RouteConfig, end: &QueueEnd) -> QueueSource {
     QueueSource {
         topology: (*end.topology).clone(),
         prefetch: end.prefetch,
-        max_hold: end.max_hold,
-        max_attempts: route.dead_letter.max_attempts,
-        dead_letter: match route.dead_letter.to {
-            // The check has seen that it has a place for them, or that somebody says so.
-            DeadLetterTo::Broker => DeadLetter::Broker { asserted: true },
-            // The route knows where they go, or stops until somebody says go on.
-            DeadLetterTo::Store
-            | DeadLetterTo::Discard
-            | DeadLetterTo::Route
-            | DeadLetterTo::Stop => DeadLetter::Route,
-        },
         stream_offset: end.stream_offset,
-        filter: end.filter.as_deref().unwrap_or("#").into(),
-        drop_meta: route.transform.drop_meta.clone(),
         ..QueueSource::new(route.route.clone(), &end.broker, &end.queue)
     }
 }
@@ -282,14 +270,11 @@ fn sink(config: &Config, route: &RouteConfig, end: &ExchangeEnd) -> ExchangeSink
         persistent: end.persistent,
         mandatory: end.mandatory,
         in_flight: u16::try_from(route.in_flight).unwrap_or(u16::MAX),
-        attempt_timeout: route.attempt_timeout,
         stored: end.stores,
         set_user_id: client.is_some_and(|it| it.set_user_id),
         allow_cc: client.is_some_and(|it| it.allow_cc),
-        filter: route.source_filter().into(),
         reply: end.reply.clone(),
-        max_pending_replies: route.max_pending_replies,
-        ..ExchangeSink::new(route.told_outward(), &end.broker, &end.exchange)
+        ..ExchangeSink::new(route.sink_route(), &end.broker, &end.exchange)
     }
 }
 
@@ -302,11 +287,10 @@ fn served(config: &Config) -> amqp10::Config {
         }
         if let Some(ForeignEnd::Address(end)) = route.to.foreign() {
             egress.push(EgressRoute {
-                filter: route.source_filter().into(),
-                max_attempts: route.dead_letter.max_attempts,
+                fans_out: end.fans_out,
                 // What nobody takes there is its source's, which has to be waiting for the outcome.
                 may_keep: !matches!(route.dead_letter.to, DeadLetterTo::Broker),
-                ..EgressRoute::new(route.told_outward(), &end.listen, &end.address)
+                ..EgressRoute::new(route.sink_route(), &end.listen, &end.address)
             });
         }
     }
@@ -366,7 +350,6 @@ fn listener(config: &Config, name: &str, listen: &AmqpListen) -> ListenerConfig 
         max_connections_per_principal: listen.max_connections_per_principal,
         handshake_timeout: listen.handshake_timeout,
         idle_timeout: listen.idle_timeout,
-        max_hold: listen.max_hold,
         max_message_bytes: listen.max_message_bytes,
         max_frame_bytes: listen.max_frame_bytes,
         durable_terminus: listen.durable_terminus,

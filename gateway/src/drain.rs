@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Direction, Scope};
+use weida_bridge::Scope;
 
 use crate::config::valid::{ForeignEnd, Gateway};
 use crate::route::RouteHandle;
@@ -133,16 +133,19 @@ impl Ending {
 
         let routes = state.routes();
         let routes = &**routes;
+        for route in routes {
+            route.engine().drain();
+        }
         // Both adapters of such a route end at the same moment, so its source is told before that.
         // Dead letters come from routes that have to end first.
         let is_across = |it: &&Arc<RouteHandle>| {
             let config = it.config();
             let letters = matches!(config.from.foreign(), Some(ForeignEnd::Letters(_)));
-            config.onward.is_some() && !letters
+            config.weida().is_none() && !letters
         };
         let across: Vec<_> = routes.iter().filter(is_across).cloned().collect();
         for route in &across {
-            let _was_running: bool = route.parts().pause.set(true);
+            let _was_running: bool = route.engine().set_paused(true);
         }
         // Nothing more comes from weida; what came goes out while the foreign side is still there to take it.
         let sources = sources.finish_by(half);
@@ -152,16 +155,16 @@ impl Ending {
             finished = sources => finished.cut,
         };
         until(half, aborted(), async {
-            finished(routes, Direction::Egress).await;
+            finished(routes, true).await;
             for route in &across {
-                route.parts().crew.finished().await;
+                route.engine().finished().await;
             }
         })
         .await;
         // Adapters stop accepting and reading, and settle what the routes still owe them.
         let stopping = adapters.token().clone();
         stopping.cancel();
-        until(soft, aborted(), finished(routes, Direction::Ingress)).await;
+        until(soft, aborted(), finished(routes, false)).await;
         let adapters = adapters.finish_by(deadline);
         tasks_cut += tokio::select! {
             biased;
@@ -169,14 +172,21 @@ impl Ending {
             finished = adapters => finished.cut,
         };
         // An adapter may hand in what it had read until its last moment.
-        until(soft, aborted(), finished(routes, Direction::Ingress)).await;
+        until(soft, aborted(), finished(routes, false)).await;
         let Totals {
             unsettled, owed, ..
         } = state.totals();
         cut.cancel();
         for route in routes {
-            route.parts().crew.finished().await;
+            route.engine().close();
         }
+        // Closing ends the waits of pushers that asked for a report.
+        until(deadline, aborted(), async {
+            for route in routes {
+                route.reports().finished().await;
+            }
+        })
+        .await;
         dials.token().cancel();
         let _ended: weida_bridge::Finished = dials.finish_by(deadline).await;
         let left = deadline.saturating_duration_since(Instant::now());
@@ -215,11 +225,11 @@ async fn until(at: Instant, aborted: impl Future<Output = ()>, what: impl Future
     }
 }
 
-/// Waits until no message of the routes in that direction is on its way, and who is owed a report of one has it.
-async fn finished(routes: &[Arc<RouteHandle>], direction: Direction) {
+/// Waits until the routes from weida, or all others, have finished their messages and reports.
+async fn finished(routes: &[Arc<RouteHandle>], from_weida: bool) {
     for route in routes {
-        if route.config().route.direction == direction {
-            route.parts().crew.finished().await;
+        if route.config().from.weida().is_some() == from_weida {
+            route.engine().finished().await;
             route.reports().finished().await;
         }
     }

@@ -16,7 +16,6 @@
 //! | Configuration parsing and validation | [`config`] |
 //! | Startup, reload and shutdown | [`supervisor`], [`drain`] |
 //! | Connecting routes to their sources and destinations | [`fabric`] |
-//! | Buffering, retries, rate limits and dead-lettering | [`policy`] |
 //! | Route state | [`route`] |
 //! | Protocol adapter setup | [`mqtt`], [`amqp`], [`nats`], [`zmq`], [`adapters`] |
 //! | Authentication and access control | [`identity`], [`logins`], [`grants`] |
@@ -26,16 +25,15 @@
 //!
 //! # How a message is routed
 //!
-//! 1. The source's adapter gets the route's [`RouteService`](weida_bridge::RouteService) from
-//!    [`GatewayFabric`](fabric::GatewayFabric) and calls it with the message. For a weida source,
-//!    [`fabric`] reads the message and makes the call.
-//! 2. The layers in [`policy`] count the message, check it for loops, size and conditions, and
-//!    apply the route's deadline, buffer, concurrency and retry settings.
-//! 3. The last layer sends the message to a weida peer, or queues it for the destination's
-//!    adapter, which reads it from [`Fabric::deliveries`](weida_bridge::Fabric::deliveries). A
-//!    route between two other protocols does not pass through weida.
-//! 4. The outcome returns through the same layers to the source, which acknowledges or rejects the
-//!    message in its own protocol.
+//! 1. The source's adapter gets a [`SourceHandle`](weida_bridge::SourceHandle) from
+//!    [`GatewayFabric`](fabric::GatewayFabric) and pushes the message into it. For a weida source,
+//!    [`fabric`] does that.
+//! 2. The route's rules check the message for loops, size and conditions.
+//! 3. The route's [`Engine`](weida_bridge::Engine) queues it, and the destination's adapter takes
+//!    it from a [`SinkHandle`](weida_bridge::SinkHandle). A route between two other protocols does
+//!    not pass through weida.
+//! 4. The adapter reports the outcome. The engine retries the message, dead-letters it, or tells
+//!    the source to acknowledge it.
 
 pub mod adapters;
 pub mod admin;
@@ -55,7 +53,6 @@ pub mod mqtt;
 pub mod nats;
 mod opened;
 mod place;
-pub mod policy;
 pub mod route;
 pub mod sockets;
 pub mod state;

@@ -9,7 +9,6 @@
 //! | `allow_plaintext_password` | yes | the check has refused a listener that may not have it |
 
 pub(crate) mod brokers;
-mod voice;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -254,7 +253,6 @@ pub(crate) fn translate(config: &Config, own: GatewayId) -> Result<mqtt::Config,
             max_retained: limits.max_retained,
             max_retained_bytes: limits.max_retained_bytes,
             max_held_bytes: limits.max_held_bytes,
-            max_meta_entries: limits.max_meta_entries,
             max_meta_bytes: limits.max_meta_bytes,
             new_connections_per_second_per_ip: clients.new_connections_per_second_per_ip,
             max_handshakes: clients.max_handshakes,
@@ -342,22 +340,16 @@ fn ingress_route(route: &RouteConfig, end: &MqttEnd) -> Result<mqtt::IngressRout
         .map_err(|error| at(&route.route.id, &format!("filter {wanted:?}: {error}")))?;
     Ok(mqtt::IngressRoute {
         qos_cap: end.qos,
-        drop_meta: route.transform.drop_meta.clone(),
-        max_pending_replies: route.max_pending_replies,
         ..mqtt::IngressRoute::new(route.route.clone(), &end.listen, filter)
     })
 }
 
 fn egress_route(route: &RouteConfig, end: &MqttEnd) -> mqtt::EgressRoute {
     mqtt::EgressRoute {
-        filter: route.source_filter().into(),
         qos: end.qos,
         retain: end.retain,
         reply: end.reply.unwrap_or(mqtt::ReplyMode::ResponseTopic),
-        max_pending_replies: route.max_pending_replies,
-        attempt_timeout: route.attempt_timeout,
-        in_flight: route.in_flight,
-        ..mqtt::EgressRoute::new(route.told_outward(), &end.listen)
+        ..mqtt::EgressRoute::new(route.sink_route(), &end.listen)
     }
 }
 

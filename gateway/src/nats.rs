@@ -7,13 +7,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 use weida_bridge::Fabric;
 use weida_bridge::metrics as names;
-use weida_nats::client::{
-    BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin, Overflow as Full, Target,
-};
+use weida_nats::client::{BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin};
 use weida_nats::metrics::{BrokerMetrics, BrokerState, Kind, Sample};
 
 use crate::config::Config;
-use crate::config::valid::{ForeignEnd, NatsEnd, NatsPlace, Ordering, Overflow, RouteConfig};
+use crate::config::valid::{ForeignEnd, NatsEnd, NatsPlace, Ordering, RouteConfig};
 use crate::drain::drain_of_adapters;
 use crate::logging::line;
 use crate::place::{Made, Plan, Run};
@@ -81,7 +79,7 @@ fn view(name: &Arc<str>, metrics: &BrokerMetrics, required: bool) -> BrokerView 
         protocol: "nats",
         version: status.version.map(|version| String::from(version).into()),
         state: status.state.as_str(),
-        reason: status.reason,
+        reason: status.reason.map(Into::into),
         since: status.since,
         connects: metrics.connects.get(),
         in_flight: metrics.in_flight.get(),
@@ -130,16 +128,14 @@ fn translate(config: &Config) -> ConnectorConfig {
                 route: route.route.clone(),
                 broker: (**broker).into(),
                 from: origin(route, from),
-                drop_meta: route.transform.drop_meta.clone(),
             });
         }
         if let Some(ForeignEnd::Nats(end)) = route.to.foreign()
             && let NatsPlace::To(to) = &end.place
         {
             sinks.push(BrokerSink {
-                filter: route.source_filter().into(),
                 allow_headers: end.allow_headers.clone(),
-                ..BrokerSink::new(route.told_outward(), &end.broker, target(route, to))
+                ..BrokerSink::new(route.sink_route(), &end.broker, to.clone())
             });
         }
     }
@@ -162,15 +158,10 @@ fn origin(route: &RouteConfig, from: &Origin) -> Origin {
         Origin::Subject(from) => {
             from.buffer_messages = route.buffer.messages;
             from.buffer_bytes = route.buffer.bytes;
-            from.overflow = match route.overflow {
-                Overflow::DropOldest => Full::DropOldest,
-                Overflow::DropNewest | Overflow::Block | Overflow::Reject | Overflow::Spill => {
-                    Full::DropNewest
-                }
-            };
-            from.max_pending_replies = route.max_pending_replies;
         }
         Origin::Stream(from) => {
+            // Clients that share a consumer cannot keep an order.
+            from.exclusive = route.flow.ordering != Ordering::None;
             from.in_flight = match route.flow.ordering {
                 // One that comes again would stand behind those that came after it.
                 Ordering::Total => 1,
@@ -182,14 +173,4 @@ fn origin(route: &RouteConfig, from: &Origin) -> Origin {
         Origin::Bucket { .. } => {}
     }
     from
-}
-
-/// What is done there, with the bounds that stand on the route.
-fn target(route: &RouteConfig, to: &Target) -> Target {
-    let mut to = to.clone();
-    if let Target::Stream(to) = &mut to {
-        to.in_flight = route.in_flight;
-        to.ack_timeout = route.attempt_timeout;
-    }
-    to
 }

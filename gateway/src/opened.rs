@@ -56,6 +56,7 @@ struct Shared {
     leaving: Mutex<Vec<(Key, Life)>>,
     /// What AMQP clients left in the store.
     termini: Option<Arc<Termini>>,
+    own: weida_bridge::GatewayId,
     /// Somebody wants a place opened anew.
     asked: Notify,
 }
@@ -172,6 +173,7 @@ impl Opened {
             leaving: Mutex::default(),
             asked: Notify::new(),
             termini,
+            own: crate::supervisor::gateway_id(state.fingerprint()),
         }));
         let seam = fabric.seam();
         let compared = this.compare(config, &[], &HashSet::new())?;
@@ -254,7 +256,7 @@ impl Opened {
         let known = self.logins().clone();
         let logins = known.read(config)?;
         let termini = self.0.termini.as_ref();
-        let plans = adapters::plans(config, &logins.all, termini);
+        let plans = adapters::plans(config, &logins.all, termini, self.0.own);
         let now = self.0.places.load();
         let is_same = |plan: &Plan| {
             let (_, name) = &plan.key;

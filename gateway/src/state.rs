@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida::{Binding, Runtime};
 use weida_bridge::pressure::Level;
-use weida_bridge::{DeliveryClass, LedgerSnapshot, Pressure, TurnedAway};
+use weida_bridge::{DeliveryClass, Counters, Pressure, TurnedAway};
 use weida_core::Fingerprint;
 
 use crate::audit::Audit;
@@ -84,7 +84,7 @@ pub struct BrokerView {
     /// `connecting`, `running` or `broken`.
     pub state: &'static str,
     /// Why it is not running.
-    pub reason: Option<&'static str>,
+    pub reason: Option<Cow<'static, str>>,
     /// Since when.
     pub since: Instant,
     /// Connections that opened so far.
@@ -104,6 +104,7 @@ type EndSessions = Box<dyn Fn(u64, bool) -> usize + Send + Sync>;
 
 /// Whether what sessions are promised is written.
 type Keeping = Box<dyn Fn() -> bool + Send + Sync>;
+type Orphans = Box<dyn Fn() -> Vec<(String, u64)> + Send + Sync>;
 
 /// The sessions of one protocol.
 type Sessions = Box<dyn Fn() -> Vec<SessionInfo> + Send + Sync>;
@@ -137,6 +138,7 @@ pub struct State {
     adapters: Mutex<Vec<Sampler>>,
     end_sessions: Mutex<Vec<EndSessions>>,
     keeping: OnceLock<Keeping>,
+    orphans: OnceLock<Orphans>,
     brokers: Mutex<Vec<Brokers>>,
     /// None until all of them are.
     bound: ArcSwap<Option<Vec<Bound>>>,
@@ -180,6 +182,7 @@ impl State {
             adapters: Mutex::default(),
             end_sessions: Mutex::default(),
             keeping: OnceLock::new(),
+            orphans: OnceLock::new(),
             brokers: Mutex::default(),
             bound: ArcSwap::default(),
             ready: AtomicBool::new(false),
@@ -432,6 +435,16 @@ impl State {
         self.keeping.get().is_none_or(|keeping| keeping())
     }
 
+    /// Returns the name and message count of each spool that has no route.
+    pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {
+        self.orphans.get().map_or_else(Vec::new, |list| list())
+    }
+
+    /// Sets the source of [`orphaned_spools`](Self::orphaned_spools), once.
+    pub(crate) fn set_orphans(&self, list: impl Fn() -> Vec<(String, u64)> + Send + Sync + 'static) {
+        self.orphans.get_or_init(|| Box::new(list));
+    }
+
     /// Who says whether sessions are kept; set once.
     pub fn set_keeping(&self, keeping: impl Fn() -> bool + Send + Sync + 'static) {
         let _: Result<(), Keeping> = self.keeping.set(Box::new(keeping));
@@ -547,7 +560,7 @@ impl State {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for route in self.routes.load().iter() {
-            totals.add(&route.parts().ledger.snapshot(), route);
+            totals.add(&route.engine().counters(), route);
         }
         totals
     }
@@ -583,15 +596,15 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, row: &LedgerSnapshot, route: &RouteHandle) {
+    fn add(&mut self, row: &Counters, route: &RouteHandle) {
         self.received += row.received;
         self.delivered += row.delivered;
         self.set_aside += row.filtered + row.expired + row.dead_lettered.total();
         self.dropped += row.dropped.total();
         // What waits on the disk has been answered for, and is there after the next start.
-        let unsettled = (row.in_flight + row.queued).saturating_sub(row.shelved);
+        let unsettled = (row.in_flight + row.queued).saturating_sub(row.spooled);
         self.unsettled += unsettled;
-        self.spooled += row.shelved;
+        self.spooled += row.spooled;
         // A weida pusher may have let go with its receipt.
         let config = route.config();
         if config.route.delivery == DeliveryClass::AtLeastOnce && config.from.foreign().is_some() {

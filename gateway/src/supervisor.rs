@@ -304,6 +304,8 @@ async fn run(
     tracer.configure(config.telemetry.otlp.as_ref());
     exports.spawn(tracer.export(name, exports.token().clone()));
     fabric.start(&mut sources, &mut dials);
+    let routes = Arc::downgrade(&fabric);
+    state.set_orphans(move || routes.upgrade().map_or_else(Vec::new, |routes| routes.orphaned_spools()));
     state.show_clients(fabric.roster());
     state.set_pressure(fabric.pressure());
     let memory = config.limits.memory.map(ArcSwap::from_pointee);
@@ -502,7 +504,7 @@ fn dump(state: &State) {
 }
 
 /// The mark of this gateway: the first eight bytes of its fingerprint (`gateway.md` 8.2).
-fn gateway_id(fingerprint: Fingerprint) -> GatewayId {
+pub(crate) fn gateway_id(fingerprint: Fingerprint) -> GatewayId {
     let mut id = [0; 8];
     id.copy_from_slice(&fingerprint.as_bytes()[..8]);
     GatewayId(id)

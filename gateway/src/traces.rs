@@ -23,9 +23,10 @@ use arc_swap::ArcSwapOption;
 use rand::Rng as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use weida_bridge::{Envelope, FabricError, Outcome, RouteId, Trace};
+use weida_bridge::engine::Span;
+use weida_bridge::{Envelope, Outcome, RouteId, Topic, Trace};
 use weida_core::trace::FLAG_SAMPLED;
-use weida_core::{Topic, TraceContext};
+use weida_core::TraceContext;
 
 use crate::config::valid::{Otlp, RouteConfig};
 
@@ -95,6 +96,7 @@ impl Tracer {
 #[derive(Debug)]
 pub struct Recorder {
     tracer: Arc<Tracer>,
+    route: RouteId,
     /// `messaging.system` of its source and of its destination.
     systems: [&'static str; 2],
 }
@@ -102,15 +104,16 @@ pub struct Recorder {
 impl Recorder {
     /// For the messages of this route.
     #[must_use]
-    pub fn new(tracer: &Arc<Tracer>, route: &RouteConfig) -> Arc<Self> {
-        Arc::new(Self {
+    pub fn new(tracer: &Arc<Tracer>, route: &RouteConfig) -> Self {
+        Self {
             tracer: Arc::clone(tracer),
+            route: route.route.id.clone(),
             systems: [&route.from, &route.to].map(spans::system),
-        })
+        }
     }
 
     /// Begins the spans of a message that is sampled, and makes the last of them the parent of whatever comes behind the gateway.
-    pub fn begin(&self, envelope: &mut Envelope) -> Option<Box<Recording>> {
+    pub fn begin(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
         let sample_ratio = self.tracer.config.load().as_ref()?.sample_ratio;
         let came = envelope.trace.as_deref();
         let parent = came.and_then(|it| TraceContext::parse_traceparent(&it.parent).ok());
@@ -132,7 +135,7 @@ impl Recorder {
             state,
             parent_id: parent.map(|it| it.span_id),
             span_ids,
-            route: envelope.route.clone(),
+            route: self.route.clone(),
             systems: self.systems,
             topic: envelope.topic.clone(),
             payload_bytes: envelope.payload.len(),
@@ -146,23 +149,17 @@ impl Recorder {
 
 /// The spans of one message that is on its way.
 #[derive(Debug)]
-pub struct Recording {
+struct Recording {
     tracer: Arc<Tracer>,
     hop: Hop,
 }
 
-impl Recording {
-    /// Ends them now. `sent_at`: when the destination got the last of `attempts`, where the route knows that.
-    pub fn end(
-        self,
-        result: &Result<Outcome, FabricError>,
-        attempts: u32,
-        sent_at: Option<Instant>,
-    ) {
-        let is_sent = !matches!(result, Ok(Outcome::Filtered));
+impl Span for Recording {
+    fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>) {
+        let is_sent = *outcome != Outcome::Filtered;
         let taken_at = self.hop.taken_at;
         let ending = Ending {
-            outcome: spans::outcome(result),
+            outcome: spans::outcome(outcome),
             attempts,
             sent_at: is_sent.then(|| sent_at.map_or(taken_at, |at| at.max(taken_at))),
             at: Instant::now(),

@@ -151,7 +151,7 @@ fn view(name: &Arc<str>, metrics: &SocketMetrics, required: bool) -> BrokerView 
         protocol: "zmq",
         version: None,
         state: status.state,
-        reason: status.reason,
+        reason: status.reason.map(Into::into),
         since: status.since,
         connects: metrics.connects.get(),
         in_flight: metrics.pending.get(),
@@ -243,11 +243,10 @@ fn ingress_route(route: &RouteConfig, end: &valid::ZmqEnd) -> IngressRoute {
 
 fn egress_route(route: &RouteConfig, end: &valid::ZmqEnd) -> EgressRoute {
     EgressRoute {
-        filter: route.source_filter().into(),
         topic_encoding: end.topic_encoding,
         strict_prefixes: end.strict_prefixes,
         max_pending: route.max_pending_replies,
-        ..EgressRoute::new(route.outward().clone(), &end.socket, end.frames.clone())
+        ..EgressRoute::new(route.route.clone(), &end.socket, end.frames.clone())
     }
 }
 

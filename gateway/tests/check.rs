@@ -138,6 +138,21 @@ fn every_good_file_is_good_and_silent() {
 }
 
 #[test]
+fn check_prints_the_guarantee_of_each_route() {
+    let output = check(&tests().join("good"), &["--config", "every-key.toml"]);
+    let printed = stdout(&output);
+    for line in [
+        "route push: at-least-once, acknowledged on `accepted`; ordered per key",
+        "route publish: at-most-once (weida subscribers do not acknowledge); ordered per topic, \
+         except to a weida peer that is not a gateway",
+        "route ask: at-least-once, acknowledged on `reply`; requests are not ordered",
+    ] {
+        assert!(printed.lines().any(|it| it == line), "{line}\n{printed}");
+    }
+    assert!(printed.contains("except between the members of the group"));
+}
+
+#[test]
 fn json_gives_every_finding_with_its_place() {
     let folder = tests().join("check");
     let output = check(

@@ -388,7 +388,7 @@ fn the_recipes_of_the_cookbook_are_good() {
         for rest in recipe.split("```toml\n").skip(1) {
             let (text, _) = rest.split_once("```").unwrap();
             let found = report(folder.path(), text);
-            // The hub of the fifth recipe does report what its broker accepted.
+            // The worker of recipe 12 does report `processed`.
             let codes = codes_of(&found);
             let fine = codes.iter().all(|code| *code == "W013");
             assert!(fine, "{title}: {}", found.to_text(false));

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::envelope::Envelope;
-use crate::ledger::Ledger;
 use crate::outcome::DropCause;
 
 /// How long a source may keep its destination waiting over each [`PACE_BYTES`]; then its body ends as `expired`.
@@ -30,24 +29,30 @@ pub const PACE_BYTES: usize = 1 << 20;
 
 type Source = Pin<Box<dyn Stream<Item = Result<Bytes, DropCause>> + Send>>;
 
+/// The bytes of a route's streamed bodies, which are not known when a message is admitted.
+#[derive(Debug, Default)]
+pub(crate) struct StreamedBytes {
+    pub(crate) received: AtomicU64,
+    pub(crate) delivered: AtomicU64,
+}
+
 /// That a route takes bodies piece by piece, and how many at once.
 #[derive(Debug, Clone)]
 pub struct Streaming {
     above_bytes: usize,
     places: Arc<Semaphore>,
     max_places: usize,
-    ledger: Arc<Ledger>,
+    bytes: Arc<StreamedBytes>,
 }
 
 impl Streaming {
-    /// For so many `places` at once; their bytes are counted in `ledger` as they pass.
-    #[must_use]
-    pub fn new(above_bytes: usize, places: usize, ledger: Arc<Ledger>) -> Self {
+    /// Allows `places` bodies at once, and counts their bytes in `bytes` as they pass.
+    pub(crate) fn new(above_bytes: usize, places: usize, bytes: Arc<StreamedBytes>) -> Self {
         Self {
             above_bytes,
             places: Arc::new(Semaphore::new(places)),
             max_places: places,
-            ledger,
+            bytes,
         }
     }
 
@@ -68,7 +73,7 @@ impl Streaming {
     pub fn place(&self) -> Option<Place> {
         Some(Place {
             _permit: Arc::clone(&self.places).try_acquire_owned().ok()?,
-            ledger: Arc::clone(&self.ledger),
+            bytes: Arc::clone(&self.bytes),
         })
     }
 }
@@ -77,7 +82,7 @@ impl Streaming {
 #[derive(Debug)]
 pub struct Place {
     _permit: OwnedSemaphorePermit,
-    ledger: Arc<Ledger>,
+    bytes: Arc<StreamedBytes>,
 }
 
 impl Place {
@@ -155,8 +160,9 @@ impl Body {
     }
 
     /// Counts its bytes as delivered. The message itself is counted where every other one is.
-    pub fn count_delivered(&self) {
-        self.0.place.ledger.streamed(0, self.passed_bytes());
+    pub(crate) fn count_delivered(&self) {
+        let delivered = &self.0.place.bytes.delivered;
+        delivered.fetch_add(self.passed_bytes() as u64, Relaxed);
     }
 
     fn source(&self) -> MutexGuard<'_, Option<Source>> {
@@ -207,7 +213,7 @@ impl Pieces {
         }
         let (piece, shared) = (piece.transpose()?, &self.body.0);
         let bytes = piece.as_ref().map_or(0, Bytes::len);
-        shared.place.ledger.streamed(bytes, 0);
+        shared.place.bytes.received.fetch_add(bytes as u64, Relaxed);
         let before = shared.passed.fetch_add(bytes, Relaxed);
         let passed = before + bytes;
         if passed / PACE_BYTES > before / PACE_BYTES {

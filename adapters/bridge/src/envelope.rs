@@ -1,83 +1,75 @@
-//! The one message type between every adapter and the fabric [gateway 1].
-//!
-//! The payload is never copied: cloning an [`Envelope`] (a retry does) is a few reference counts.
+//! The message that travels along a route.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use weida_core::{PeerIdentity, Topic};
+use weida_core::PeerIdentity;
 
 use crate::body::Body;
+pub use crate::headers::{Meta, MetaError};
 use crate::limits;
 use crate::message_id::MessageId;
 use crate::outcome::DropCause;
 use crate::route::RouteId;
+use crate::topic::Topic;
 
-/// One message on its way through one route.
+/// A message and its metadata. Cloning does not copy the payload.
 #[derive(Debug, Clone)]
 pub struct Envelope {
-    /// The route it travels.
-    pub route: RouteId,
-    /// Opaque bytes; never logged.
+    /// The payload. It is never logged.
     pub payload: Bytes,
-    /// The payload where that is still coming, and `payload` empty; only on a route that is [streaming](crate::Fabric::streaming).
+    /// A payload that is still being received, in which case `payload` is empty. See
+    /// [`SourceHandle::streaming`](crate::SourceHandle::streaming).
     pub body: Option<Body>,
-    /// The topic in weida spelling.
+    /// The topic as the source named it.
     pub topic: Topic,
-    /// Media type, at most 256 bytes.
+    /// The media type, at most 256 bytes.
     pub content_type: Option<Box<str>>,
-    /// Trace context, as the source sent it.
+    /// The trace context that the source sent.
     pub trace: Option<Box<Trace>>,
-    /// When its own lifetime ends.
+    /// When the message expires.
     pub expires_at: Option<Instant>,
-    /// Cancelled when its source is gone and nobody would hear the outcome: a request ends its lifetime with that, and so does a
-    /// message that its source will bring again. It means nothing once the source has heard an outcome.
-    pub abandoned: Option<CancellationToken>,
-    /// What must stay in order with each other on an ordered route.
+    /// Messages with the same key keep their order. Defaults to the topic.
     pub ordering_key: Option<Bytes>,
-    /// Headers that cross the route.
+    /// The headers, and the properties that only one protocol has.
     pub meta: Meta,
-    /// Who brought it: a claim to display and log, nothing else.
+    /// The client that sent the message, for display and logs.
     pub session: Option<Arc<SessionRef>>,
-    /// Egress only: the peer that proved its key.
+    /// The weida peer that sent the message.
     pub peer: Option<PeerIdentity>,
-    /// Egress only: how that peer is written, of a message that was read back from the disk. Text to hand on: nothing is proved
-    /// by a file, so it is no identity.
+    /// The text form of `peer` for a message read from the store. A file proves nothing, so this is
+    /// not an identity.
     pub peer_was: Option<Box<str>>,
-    /// The gateways it went through.
+    /// The routes that the message has passed.
     pub via: Via,
-    /// Why another route gave it up; of a dead letter on its way to whoever looks after those.
+    /// Why the message was dead-lettered, if it is on its way to a dead-letter destination.
     pub given_up: Option<Box<GivenUp>>,
-    /// Its source promised nothing and will not send it again: a route tries it once, whatever it does for others.
+    /// Whether the sender asked for at-most-once delivery, as with MQTT QoS 0. Such a message is
+    /// never resent or dead-lettered, whatever the route guarantees for others.
     pub at_most_once: bool,
-    /// Its source keeps it until it hears how it ended, and would send it again. Who takes the message need not write it down
-    /// for that source's sake.
-    pub source_repeats: bool,
-    /// How many attempts were made before this one; 0 at first.
-    pub attempt: u32,
-    /// By this a destination can tell that it had the message before.
+    /// Whether the source redelivers the message until it is acknowledged.
+    pub redeliverable: bool,
+    /// An ID that stays the same across retries, so that a destination can detect duplicates.
     pub id: MessageId,
-    /// When it entered this process.
+    /// When the gateway received the message.
     pub received_at: Instant,
 }
 
 impl Envelope {
-    /// A message with nothing but its payload and name; the fields are public for the rest.
+    /// Creates a message without metadata.
     #[must_use]
-    pub fn new(route: RouteId, topic: Topic, payload: Bytes, received_at: Instant) -> Self {
+    pub fn new(topic: Topic, payload: Bytes, received_at: Instant) -> Self {
         Self {
-            route,
             payload,
             body: None,
             topic,
             content_type: None,
             trace: None,
             expires_at: None,
-            abandoned: None,
             ordering_key: None,
             meta: Meta::new(),
             session: None,
@@ -86,8 +78,7 @@ impl Envelope {
             via: Via::new(),
             given_up: None,
             at_most_once: false,
-            source_repeats: false,
-            attempt: 0,
+            redeliverable: false,
             id: MessageId::next(),
             received_at,
         }
@@ -243,132 +234,6 @@ impl fmt::Debug for Principal {
     }
 }
 
-// === impl Meta ===
-
-/// Headers that cross a route: ordered, repeats kept, bounded; no allocation while empty.
-///
-/// # Limits
-/// [`limits::MAX_META_ENTRIES`] entries and [`limits::MAX_META_BYTES`] bytes of names and values together.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Meta {
-    /// Names and values, one behind the other: two allocations however many there are.
-    text: String,
-    /// Where each name ends, and its value.
-    ends: Vec<(usize, usize)>,
-}
-
-impl Meta {
-    /// Room that is made with the first header.
-    const USUAL_BYTES: usize = 192;
-    const USUAL_ENTRIES: usize = 8;
-
-    /// No headers.
-    #[must_use]
-    pub const fn new() -> Self {
-        Self {
-            text: String::new(),
-            ends: Vec::new(),
-        }
-    }
-
-    /// Appends a header; an equal name before it stays.
-    ///
-    /// # Errors
-    /// [`MetaError`] when it would pass a bound; the headers are unchanged then.
-    pub fn push(&mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Result<(), MetaError> {
-        let (name, value) = (name.as_ref(), value.as_ref());
-        let got_bytes = self.bytes() + name.len() + value.len();
-        if self.ends.len() >= limits::MAX_META_ENTRIES {
-            return Err(MetaError::TooMany {
-                max_entries: limits::MAX_META_ENTRIES,
-            });
-        }
-        if got_bytes > limits::MAX_META_BYTES {
-            return Err(MetaError::TooLarge {
-                got_bytes,
-                max_bytes: limits::MAX_META_BYTES,
-            });
-        }
-        self.append(name, value);
-        Ok(())
-    }
-
-    fn append(&mut self, name: &str, value: &str) {
-        if self.is_empty() {
-            self.text.reserve(Self::USUAL_BYTES);
-            self.ends.reserve(Self::USUAL_ENTRIES);
-        }
-        self.text.push_str(name);
-        let name_end = self.text.len();
-        self.text.push_str(value);
-        self.ends.push((name_end, self.text.len()));
-    }
-
-    /// Removes the headers for which `keep` is false and says how many went.
-    pub fn retain(&mut self, mut keep: impl FnMut(&str, &str) -> bool) -> usize {
-        let before = std::mem::take(self);
-        for (name, value) in before.iter().filter(|(name, value)| keep(name, value)) {
-            self.append(name, value);
-        }
-        before.len() - self.len()
-    }
-
-    /// Value of the first header of exactly this name.
-    #[must_use]
-    pub fn get(&self, name: &str) -> Option<&str> {
-        self.iter()
-            .find(|(have, _)| *have == name)
-            .map(|(_, value)| value)
-    }
-
-    /// Every header in order.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        let mut next = 0;
-        self.ends.iter().map(move |&(name_end, end)| {
-            let start = std::mem::replace(&mut next, end);
-            (&self.text[start..name_end], &self.text[name_end..end])
-        })
-    }
-
-    /// How many headers there are.
-    #[must_use]
-    pub const fn len(&self) -> usize {
-        self.ends.len()
-    }
-
-    /// True without headers.
-    #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.ends.is_empty()
-    }
-
-    /// Bytes of all names and values.
-    #[must_use]
-    pub const fn bytes(&self) -> usize {
-        self.text.len()
-    }
-}
-
-/// More headers than cross a route; counted as `meta_too_large`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum MetaError {
-    /// One entry too many.
-    #[error("the message has more than {max_entries} headers")]
-    TooMany {
-        /// The bound.
-        max_entries: usize,
-    },
-    /// Too many bytes in names and values.
-    #[error("the message has {got_bytes} bytes of headers; the limit is {max_bytes}")]
-    TooLarge {
-        /// What it would be with the new entry.
-        got_bytes: usize,
-        /// The bound.
-        max_bytes: usize,
-    },
-}
-
 // === impl Via ===
 
 /// Id of a gateway in the loop mark: the first 8 bytes of its fingerprint.
@@ -398,18 +263,18 @@ impl fmt::Debug for GatewayId {
 /// Its text form is a comma list of 16 lower-case hex digits each.
 ///
 /// # Limits
-/// [`limits::MAX_VIA`] ids. Of a list that arrives longer one id more is kept, so that [`Via::pass`] refuses it.
+/// [`limits::MAX_VIA`] ids. Of a list that arrives longer one id more is kept, so that [`Via::push`] refuses it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Via(Vec<GatewayId>);
+pub struct Via(SmallVec<[GatewayId; 2]>);
 
 impl Via {
     /// Went through nobody yet.
     #[must_use]
-    pub const fn new() -> Self {
-        Self(Vec::new())
+    pub fn new() -> Self {
+        Self(SmallVec::new())
     }
 
-    /// The list a message brought along, however long: what is past the bound stays out, and [`Via::pass`] refuses it.
+    /// The list a message brought along, however long: what is past the bound stays out, and [`Via::push`] refuses it.
     #[must_use]
     pub fn claimed(ids: impl IntoIterator<Item = GatewayId>) -> Self {
         Self(ids.into_iter().take(limits::MAX_VIA + 1).collect())
@@ -433,23 +298,6 @@ impl Via {
         Ok(via)
     }
 
-    /// The loop rule: a message passes gateway `own` when it was not there before and went through at most `max_hops`
-    /// gateways; it is marked then [gateway 8.2].
-    ///
-    /// The one place that judges and marks is the filter layer of a route's stack; adapters only carry the list.
-    ///
-    /// # Errors
-    /// [`Looped`] with the half of the rule that was broken; the list is unchanged then.
-    pub fn pass(&mut self, own: GatewayId, max_hops: usize) -> Result<(), Looped> {
-        if self.contains(own) {
-            return Err(Looped::Here);
-        }
-        if self.len() > max_hops {
-            return Err(Looped::TooFar);
-        }
-        self.push(own).map_err(|_full| Looped::TooFar)
-    }
-
     /// Appends the newest gateway.
     ///
     /// # Errors
@@ -471,6 +319,11 @@ impl Via {
         self.0.contains(&id)
     }
 
+    /// Removes the marks for which `keep` returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(GatewayId) -> bool) {
+        self.0.retain(|id| keep(*id));
+    }
+
     /// The ids, oldest first.
     #[must_use]
     pub fn as_slice(&self) -> &[GatewayId] {
@@ -479,13 +332,13 @@ impl Via {
 
     /// How many gateways it went through: the hop count.
     #[must_use]
-    pub const fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// True before the first gateway.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
@@ -500,15 +353,6 @@ impl fmt::Display for Via {
         }
         Ok(())
     }
-}
-
-/// Why a message is taken for a loop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Looped {
-    /// It passed this very gateway before.
-    Here,
-    /// It passed more gateways than the route allows.
-    TooFar,
 }
 
 /// A loop mark that cannot be used.
@@ -539,49 +383,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_10_meta_is_bounded_by_entries_and_bytes() {
-        let mut meta = Meta::new();
-        for _ in 0..limits::MAX_META_ENTRIES {
-            meta.push("k", "v").unwrap();
-        }
-        let before = meta.clone();
-        assert!(matches!(
-            meta.push("k", "v"),
-            Err(MetaError::TooMany { max_entries: 32 })
-        ));
-        assert_eq!(meta, before);
-
-        let mut meta = Meta::new();
-        meta.push("k", "v".repeat(limits::MAX_META_BYTES - 1))
-            .unwrap();
-        assert_eq!(meta.bytes(), limits::MAX_META_BYTES);
-        let refused = meta.push("k", "").unwrap_err();
-        assert_eq!(
-            refused,
-            MetaError::TooLarge {
-                got_bytes: 8193,
-                max_bytes: 8192
-            }
-        );
-        assert_eq!(meta.len(), 1);
-    }
-
-    #[test]
-    fn meta_keeps_order_and_repeats() {
-        let mut meta = Meta::new();
-        for (name, value) in [("site", "1"), ("x", "2"), ("site", "3")] {
-            meta.push(name, value).unwrap();
-        }
-        assert_eq!(
-            meta.iter().collect::<Vec<_>>(),
-            [("site", "1"), ("x", "2"), ("site", "3")]
-        );
-        assert_eq!(meta.get("site"), Some("1"));
-        assert_eq!(meta.retain(|name, _| name != "site"), 2);
-        assert_eq!((meta.len(), meta.bytes()), (1, 2));
-    }
-
-    #[test]
     fn gateway_8_2_via_text_maps_both_ways() {
         let text = "00000000000000ff,0123456789abcdef";
         let via = Via::parse(text).unwrap();
@@ -606,29 +407,14 @@ mod tests {
     }
 
     #[test]
-    fn gateway_8_2_via_longer_than_16_is_kept_short_and_does_not_pass() {
+    fn overlong_via_list_is_cut_to_one_more_than_the_limit() {
         let ids = |n: usize| vec!["0123456789abcdef"; n].join(",");
-        let own = GatewayId([1; 8]);
-        let mut full = Via::parse(&ids(16)).unwrap();
-        assert_eq!(full.len(), 16);
-        assert_eq!(full.pass(own, 16), Err(Looped::TooFar), "no room for us");
-        for long in [17, 18, 3000] {
-            let mut via = Via::parse(&ids(long)).unwrap();
-            assert_eq!(via.len(), 17);
-            assert_eq!(via.pass(own, 16), Err(Looped::TooFar));
+        for (given, kept) in [(16, 16), (17, 17), (3000, 17)] {
+            let mut via = Via::parse(&ids(given)).unwrap();
+            assert_eq!(via.len(), kept);
+            assert!(via.push([1; 8]).is_err());
         }
         assert_eq!(Via::parse(&(ids(40) + ",x")), Err(ViaError::Malformed));
-    }
-
-    #[test]
-    fn gateway_8_2_a_message_passes_once_within_its_hops() {
-        let own = GatewayId([1; 8]);
-        let mut via = Via::claimed([2, 3, 4].map(|n| GatewayId([n; 8])));
-        assert_eq!(via.clone().pass(own, 2), Err(Looped::TooFar));
-        assert_eq!(via.pass(own, 3), Ok(()));
-        assert_eq!(via.as_slice().last(), Some(&own));
-        assert_eq!(via.pass(own, 16), Err(Looped::Here), "it was here before");
-        assert_eq!(via.len(), 4);
     }
 
     #[test]

@@ -1,18 +1,19 @@
-//! Types and traits shared by the weida gateway and its protocol adapters.
+//! The route engine of the weida gateway, and its interface to protocol adapters.
 //!
-//! An adapter reaches the gateway through the [`Fabric`] trait. It converts each incoming message
-//! to an [`Envelope`] and calls the route's [`RouteService`], and it reads outgoing messages from
-//! [`Deliveries`]. In both directions the result is an [`Outcome`]. The source is acknowledged only
-//! when that outcome [satisfies](Outcome::satisfies) the route's acknowledgement level.
+//! A route moves messages from a source to a sink. The source's adapter converts each message to
+//! an [`Envelope`] and pushes it into a [`SourceHandle`]. The sink's adapter receives it from a
+//! [`SinkHandle`] and reports an [`Outcome`]. The [`engine`] in between orders, retries, spools and
+//! dead-letters messages, and tells the source when to acknowledge. `docs/delivery.md` specifies
+//! its behaviour.
 //!
 //! This crate contains no protocol code and opens no sockets.
 //!
 //! | Area | Modules |
 //! | --- | --- |
-//! | Messages | [`envelope`], [`body`], [`message_id`], [`reserved`] |
-//! | Route settings | [`route`] |
+//! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
+//! | Routes | [`route`], [`engine`], [`source`], [`sink`] |
 //! | Topic mapping and templates | [`names`] |
-//! | Delivery results and counters | [`outcome`], [`no_answer`], [`ledger`] |
+//! | Delivery results | [`outcome`], [`no_answer`] |
 //! | Interface to the gateway | [`fabric`]; `memory` for tests |
 //! | Sessions and persistence | [`session`], [`store`] |
 //! | Resource limits | [`limits`], [`pressure`], [`newcomers`] |
@@ -21,59 +22,39 @@
 //!
 //! # Example
 //!
-//! Pass an incoming message to a route:
-//!
 //! ```
-//! use bytes::Bytes;
 //! use tokio::time::Instant;
-//! use tower_service::Service;
-//! use weida_bridge::names::{Captures, Space, Template, WEIDA};
-//! use weida_bridge::{AckOn, DropCause, Envelope, RouteService, Outcome, RouteId};
+//! use weida_bridge::engine::{Engine, RouteSettings};
+//! use weida_bridge::{AckAction, Envelope, Outcome, Topic, WEIDA};
 //!
-//! // The topic syntax of the adapter's protocol.
-//! const SLASHES: Space = Space::new('/').one("+").rest("#").reserve("+#\0").refuse_empty();
+//! # #[tokio::main(flavor = "current_thread")] async fn main() {
+//! let engine = Engine::new("readings".into(), None);
+//! let ends = engine.prepare(RouteSettings::default());
+//! let (mut source, mut sink) = (ends.source(), ends.sink().unwrap());
+//! ends.activate();
 //!
-//! /// Forwards a message and returns whether to acknowledge it.
-//! async fn bridge(ingress: &mut RouteService, template: &Template, name: &str, payload: Bytes) -> bool {
-//!     let captures = Captures::new(&SLASHES, "plant/#", name);
-//!     let topic = match template.render(&captures).map(weida_core::Topic::new) {
-//!         Ok(Ok(topic)) => topic,
-//!         Ok(Err(_too_long)) => return false,
-//!         Err(refused) => {
-//!             assert_eq!(refused.cause(), DropCause::BadName);
-//!             return false;
-//!         }
-//!     };
-//!     let envelope = Envelope::new(RouteId::new("readings"), topic, payload, Instant::now());
-//!     // Backpressure: a real adapter keeps handling pings and acknowledgements while it waits.
-//!     let Ok(ready) = ingress.ready().await else { return false };
-//!     ready.call(envelope).await.is_ok_and(|outcome| outcome.satisfies(AckOn::Receipt))
-//! }
+//! let topic = Topic::new(&WEIDA, "plant.7.temp");
+//! source.push(Some(1), Envelope::new(topic, "21.5".into(), Instant::now()));
+//! let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
+//! source.acks(&mut acks).await; // Returns when the route has admitted the message.
 //!
-//! # #[cfg(feature = "test-util")]
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # use weida_bridge::{Fabric, MemoryFabric};
-//! let fabric = MemoryFabric::new();
-//! let probe = fabric.add_ingress("readings", Outcome::Receipt);
-//! let mut ingress = fabric.ingress(&RouteId::new("readings"))?;
-//! let template = Template::parse("{rest}", &WEIDA)?;
-//! assert!(bridge(&mut ingress, &template, "plant/7.1/temp", Bytes::from_static(b"21.5")).await);
-//! assert_eq!(probe.next().await.topic.as_str(), "7%2E1.temp");
+//! sink.recv_many(&mut deliveries, 64).await;
+//! sink.complete(deliveries.iter().map(|delivery| (delivery.id, Outcome::Accepted)));
 //!
-//! probe.answer(Outcome::Indeterminate);
-//! assert!(!bridge(&mut ingress, &template, "plant/7.1/temp", Bytes::from_static(b"21.5")).await);
-//! # Ok(()) }
-//! # #[cfg(not(feature = "test-util"))] fn main() {}
+//! source.acks(&mut acks).await;
+//! assert_eq!((acks[0].tag, acks[0].action), (1, AckAction::Acknowledge));
+//! # }
 //! ```
 
 pub mod backoff;
 pub mod body;
 pub mod claim;
+pub mod engine;
 pub mod envelope;
 pub mod fabric;
-pub mod ledger;
+pub mod headers;
 pub mod limits;
-#[cfg(feature = "test-util")]
+#[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 pub mod message_id;
 pub mod metrics;
@@ -88,19 +69,20 @@ pub mod roster;
 pub mod route;
 pub mod scope;
 pub mod session;
+pub mod sink;
+pub mod source;
 pub mod store;
+pub mod topic;
 
 pub use backoff::{Backoff, Reconnect};
 pub use claim::Claim;
 pub use envelope::{
-    Envelope, GatewayId, GivenUp, Looped, Meta, MetaError, Principal, SessionRef, Trace, Via,
+    Envelope, GatewayId, GivenUp, Meta, MetaError, Principal, SessionRef, Trace, Via,
     ViaError,
 };
-pub use fabric::{
-    BoxFuture, Deliveries, Delivery, DeliverySender, Fabric, FabricError, FabricErrorKind, Reach,
-    Retry, RouteService, Settled, Side,
-};
-pub use ledger::{Ledger, LedgerSnapshot, Life};
+pub use engine::{ConnectionState, Counters, Engine};
+pub use fabric::{BoxFuture, Fabric, FabricError};
+pub use headers::HeaderType;
 #[cfg(feature = "test-util")]
 pub use memory::MemoryFabric;
 pub use message_id::MessageId;
@@ -108,15 +90,18 @@ pub use names::{
     Captures, NameError, ReservedNameError, ReservedNames, Space, Template, TemplateError, WEIDA,
 };
 pub use no_answer::NoAnswer;
-pub use outcome::{DropCause, Level, Outcome, Refusal, Reply};
+pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 pub use pressure::Pressure;
 pub use refused::TurnedAway;
 pub use route::{
-    AckOn, DeliveryClass, Direction, MetaNames, NamedLoss, Pattern, RetainPolicy, Route, RouteId,
+    AckOn, DeliveryClass, MetaNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route, RouteId,
 };
 pub use scope::{Finished, Scope};
 pub use session::SessionKey;
+pub use sink::{Completer, Delivery, DeliveryId, SinkHandle};
+pub use source::{Ack, AckAction, AckTag, SourceHandle};
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
+pub use topic::Topic;
 
 /// The examples of the README run as tests.
 #[cfg(doctest)]

@@ -1,11 +1,8 @@
 //! Bounds that the two sides of a route have to agree on; everything else is a key of a listener or route
 //! [gateway 10] [reconciled R16].
 
-/// Metadata entries that cross a route. Fixed: both sides of a route have to agree on it. [gateway 10]
-pub const MAX_META_ENTRIES: usize = 32;
-
-/// Bytes of metadata names and values that cross a route. Fixed, as the weida extension key 66 is. [gateway 8.3]
-pub const MAX_META_BYTES: usize = 8 * KIB;
+/// Bytes of headers on one message, counting 16 bytes of overhead for each.
+pub const MAX_META_BYTES: usize = 256 * KIB;
 
 /// Gateways in a loop mark; one more is a loop. Fixed by weida extension key 65. [gateway 8.3]
 pub const MAX_VIA: usize = 16;

@@ -1,217 +1,231 @@
-//! An in-process fabric for tests: scripted outcomes, stalls, refusals, held receipts, pushed deliveries.
-//!
-//! It keeps what it received, in order, up to [`MemoryFabric::MAX_KEPT`] messages per route.
+//! A [`Fabric`] for tests of adapters, with scripted ends on real engines.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::future::ready;
+use std::future::{Future, ready};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tower_service::Service;
+use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
 
-use crate::envelope::Envelope;
-use crate::fabric::{
-    Closed, Deliveries, DeliverySender, Fabric, FabricError, FabricErrorKind, Reach, RouteFuture,
-    RouteService, Settled, deliveries,
+use crate::engine::{
+    ConnectionState, Counters, DeadLetter, DeadLetterTarget, End, Ends, Engine, RouteSettings,
+    RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use crate::ledger::Ledger;
+use crate::envelope::Envelope;
+use crate::fabric::{BoxFuture, Fabric, FabricError};
 use crate::outcome::{DropCause, Outcome, Refusal};
-use crate::route::{Direction, RouteId};
+use crate::route::RouteId;
+use crate::sink::{Completer, DeliveryId, SinkHandle};
+use crate::source::SourceHandle;
 
-/// A fabric in memory. Clones are one fabric.
-///
-/// ```
-/// use std::sync::Arc;
-/// use bytes::Bytes;
-/// use tokio::time::Instant;
-/// use tower_service::Service;
-/// use weida_bridge::{Envelope, Fabric, MemoryFabric, Outcome, Refusal, RouteId};
-/// use weida_core::Topic;
-///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let fabric = MemoryFabric::new();
-/// let probe = fabric.add_ingress("readings", Outcome::Receipt);
-/// probe.then(Outcome::Refused(Refusal::Rejected));
-///
-/// let mut ingress = fabric.ingress(&RouteId::new("readings"))?;
-/// let envelope = Envelope::new("readings".into(), Topic::new("a.b")?, Bytes::from("1"), Instant::now());
-/// assert_eq!(ingress.ready().await?.call(envelope.clone()).await?, Outcome::Refused(Refusal::Rejected));
-/// assert_eq!(ingress.ready().await?.call(envelope).await?, Outcome::Receipt);
-/// assert_eq!(probe.seen(), 2);
-/// # Ok(()) }
-/// ```
+/// A fabric for tests. Clones refer to the same fabric. Adding a route needs a tokio runtime.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryFabric {
     routes: Arc<Mutex<Routes>>,
+    store: Arc<MemoryRouteStore>,
 }
 
 #[derive(Debug, Default)]
 struct Routes {
-    ingress: BTreeMap<RouteId, IngressProbe>,
-    /// Taken by the first `deliveries`.
-    egress: BTreeMap<RouteId, Option<Deliveries>>,
-    /// What adapters count; the services in memory count nothing.
-    ledgers: BTreeMap<RouteId, Arc<Ledger>>,
-    reaches: BTreeMap<RouteId, Reach>,
-    /// What adapters have takers for.
+    /// Each route's ends, and the end that the adapter under test has.
+    ends: BTreeMap<RouteId, (Ends, End)>,
+    tasks: JoinSet<()>,
+    dead_letter: Option<DeadLetterTarget>,
     wants: BTreeMap<RouteId, Vec<Filter>>,
-    /// Ingress routes that nobody takes anything of.
     unwanted: Vec<RouteId>,
     takes_no_subscriptions: bool,
-    /// What adapters handed over because it could not go through its route.
-    buried: Vec<(Envelope, DropCause)>,
-    keeps_letters: bool,
-    /// One permit lets a route go on that stopped at such a message.
-    stops: Option<Arc<Semaphore>>,
 }
 
 impl MemoryFabric {
-    /// Messages a probe keeps for [`IngressProbe::next`]; the oldest goes first, `seen` counts on.
+    /// The most messages that a probe keeps. It forgets the oldest first.
     pub const MAX_KEPT: usize = 65_536;
 
-    /// A fabric without routes.
+    /// Creates a fabric without routes.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds an ingress route that answers every call with `outcome` unless its probe says otherwise.
+    /// Adds a route whose ends are both free, with a spool in memory.
+    pub fn add_route(&self, route: &str, settings: RouteSettings) -> Engine {
+        self.add(route, settings, End::Sink).engine().clone()
+    }
+
+    /// Adds a route from the adapter to a probe, which answers with `outcome`. Every outcome of the
+    /// probe is reported to the source, without a retry.
     pub fn add_ingress(&self, route: &str, outcome: Outcome) -> IngressProbe {
+        let ends = self.add(route, self.pass_through(usize::MAX / 2), End::Source);
+        let mut sink = SinkHandle::new(ends.clone());
         let probe = IngressProbe(Arc::new(Probe {
-            state: Mutex::new(ProbeState::new(outcome)),
+            state: Mutex::new(ProbeState {
+                always: outcome,
+                script: VecDeque::new(),
+                kept: VecDeque::new(),
+                seen: 0,
+                holds: false,
+                releases: 0,
+                held: VecDeque::new(),
+            }),
             arrived: Notify::new(),
-            held: Semaphore::new(0),
+            completer: sink.completer(),
+            ends,
         }));
-        let id = RouteId::new(route);
-        let mut routes = self.lock();
-        routes.ledgers.insert(id.clone(), Ledger::new(id.clone()));
-        routes.ingress.insert(id, probe.clone());
+        let receiver = probe.clone();
+        self.lock().tasks.spawn(async move {
+            let mut deliveries = Vec::new();
+            while sink.recv_many(&mut deliveries, 256).await.is_some() {
+                for delivery in deliveries.drain(..) {
+                    receiver.receive(delivery.id, Envelope::clone(&delivery.envelope));
+                }
+            }
+        });
         probe
     }
 
-    /// Adds an egress route with a queue of `bound` deliveries.
-    pub fn add_egress(&self, route: &str, bound: usize) -> EgressProbe {
-        let (sender, deliveries) = deliveries(bound);
-        let id = RouteId::new(route);
-        let mut routes = self.lock();
-        routes.ledgers.insert(id.clone(), Ledger::new(id.clone()));
-        routes.egress.insert(id, Some(deliveries));
-        EgressProbe { sender }
+    /// Adds a route from a probe to the adapter, with at most `in_flight` messages at the sink.
+    /// Every outcome of the sink is reported to the probe, without a retry.
+    pub fn add_egress(&self, route: &str, in_flight: usize) -> EgressProbe {
+        EgressProbe(self.add(route, self.pass_through(in_flight), End::Sink))
     }
 
-    /// Takes a route away, as a reload does: later calls of [`Fabric`] do not know it, its deliveries end.
-    pub fn remove(&self, route: &str) {
-        let mut routes = self.lock();
-        routes.egress.remove(&RouteId::new(route));
-        routes.ledgers.remove(&RouteId::new(route));
-        if let Some(probe) = routes.ingress.remove(&RouteId::new(route)) {
-            probe.close();
+    fn pass_through(&self, max_in_flight: usize) -> RouteSettings {
+        RouteSettings {
+            pass_through: true,
+            max_in_flight,
+            buffer_bytes: usize::MAX / 2,
+            dead_letter: self.lock().dead_letter.unwrap_or(DeadLetterTarget::Discard),
+            ..RouteSettings::default()
         }
     }
 
-    /// What the adapter said last of the foreign end of a route.
-    #[must_use]
-    pub fn reach_of(&self, route: &str) -> Option<Reach> {
-        self.lock().reaches.get(&RouteId::new(route)).copied()
+    fn add(&self, route: &str, settings: RouteSettings, end: End) -> Ends {
+        let store = MemoryRouteStore {
+            letters: Arc::clone(&self.store.letters),
+            ..MemoryRouteStore::default()
+        };
+        let engine = Engine::new(route.into(), Some(Arc::new(store)));
+        let ends = engine.prepare(settings);
+        ends.activate();
+        let mut routes = self.lock();
+        routes.tasks.spawn(engine.run(CancellationToken::new()));
+        routes.ends.insert(route.into(), (ends.clone(), end));
+        ends
     }
 
-    /// What the adapter said last that it has takers for; `None` before the first time.
+    /// Removes and closes a route, as a reload does.
+    pub fn remove(&self, route: &str) {
+        if let Some((ends, _)) = self.lock().ends.remove(&route.into()) {
+            ends.close();
+        }
+    }
+
+    /// Returns a route's engine.
+    ///
+    /// # Panics
+    /// Panics if there is no such route.
+    #[must_use]
+    pub fn route(&self, route: &str) -> Engine {
+        self.lock().ends[&route.into()].0.engine().clone()
+    }
+
+    /// Returns a route's counters.
+    ///
+    /// # Panics
+    /// Panics if there is no such route.
+    #[must_use]
+    pub fn counters(&self, route: &str) -> Counters {
+        self.route(route).counters()
+    }
+
+    /// Returns the connection state that the adapter last reported for a route, or `None` before
+    /// its first report.
+    #[must_use]
+    pub fn state_of(&self, route: &str) -> Option<ConnectionState> {
+        let (ends, end) = self.lock().ends.get(&route.into())?.clone();
+        ends.has_reported().then(|| ends.state(end))
+    }
+
+    /// Returns the filters that the sink last asked for with [`Fabric::want`].
     #[must_use]
     pub fn wants_of(&self, route: &str) -> Option<Vec<String>> {
         let routes = self.lock();
-        let filters = routes.wants.get(&RouteId::new(route))?;
-        Some(filters.iter().map(|it| it.as_str().to_owned()).collect())
+        let filters = routes.wants.get(&route.into())?.iter();
+        Some(filters.map(|filter| filter.as_str().to_owned()).collect())
     }
 
-    /// Whether anybody takes what an ingress route brings; at first somebody does.
+    /// Sets the result of [`Fabric::is_wanted`], which is true at first.
     pub fn set_wanted(&self, route: &str, wanted: bool) {
-        let id = RouteId::new(route);
         let mut routes = self.lock();
-        routes.unwanted.retain(|known| *known != id);
-        if !wanted {
-            routes.unwanted.push(id);
-        }
+        routes.unwanted.retain(|id| id.as_str() != route);
+        routes.unwanted.extend((!wanted).then(|| route.into()));
     }
 
-    /// From now on the publisher of every route takes subscriptions, or refuses them.
+    /// Sets whether [`Fabric::want`] succeeds.
     pub fn take_subscriptions(&self, takes: bool) {
         self.lock().takes_no_subscriptions = !takes;
     }
 
-    /// From now on every route keeps what cannot go through it.
+    /// Makes all routes, including later ones, store dead letters.
     pub fn keep_letters(&self) {
-        self.lock().keeps_letters = true;
+        self.set_dead_letter(DeadLetterTarget::Store);
     }
 
-    /// From now on every route stops at what cannot go through it, and [`go_on`](Self::go_on) gives that back to its source.
+    /// Makes all routes, including later ones, stop at a rejected message.
     pub fn stop_at_letters(&self) {
-        self.lock().stops = Some(Arc::new(Semaphore::new(0)));
+        self.set_dead_letter(DeadLetterTarget::Stop);
     }
 
-    /// Lets one route go on that stopped.
-    pub fn go_on(&self) {
-        if let Some(stops) = &self.lock().stops {
-            stops.add_permits(1);
+    /// Sets the dead-letter target of all routes, including later ones.
+    pub fn set_dead_letter(&self, target: DeadLetterTarget) {
+        let mut routes = self.lock();
+        routes.dead_letter = Some(target);
+        for (ends, _) in routes.ends.values() {
+            ends.engine().lock().core.set_dead_letter(target);
         }
     }
 
-    /// What adapters handed over because it could not go through its route, and why.
+    /// Resumes the routes that have stopped.
+    pub fn go_on(&self) {
+        for (ends, _) in self.lock().ends.values() {
+            ends.engine().resume();
+        }
+    }
+
+    /// Returns the dead letters of all routes.
     #[must_use]
     pub fn buried(&self) -> Vec<(Envelope, DropCause)> {
-        self.lock().buried.clone()
+        let letters = self.store.dead_letters().into_iter();
+        let parts = |letter: DeadLetter| (Envelope::clone(&letter.envelope), letter.cause);
+        letters.map(parts).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Routes> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.routes)
+    }
+
+    fn ends(&self, route: &RouteId) -> Result<Ends, FabricError> {
+        let ends = self.lock().ends.get(route).map(|(ends, _)| ends.clone());
+        ends.ok_or(FabricError::UnknownRoute)
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Fabric for MemoryFabric {
-    fn ingress(&self, route: &RouteId) -> Result<RouteService, FabricError> {
-        let probe = self.lock().ingress.get(route).cloned();
-        let probe = probe.ok_or(FabricErrorKind::UnknownRoute)?;
-        Ok(RouteService::from_boxed(MemoryIngress { probe }))
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+        Ok(self.ends(route)?.source())
     }
 
-    fn deliveries(&self, route: &RouteId) -> Result<Deliveries, FabricError> {
-        match self.lock().egress.get_mut(route) {
-            None => Err(FabricErrorKind::UnknownRoute.into()),
-            Some(deliveries) => deliveries
-                .take()
-                .ok_or_else(|| FabricErrorKind::Configuration.into()),
-        }
-    }
-
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        let ledger = self.lock().ledgers.get(route).cloned();
-        ledger.ok_or_else(|| FabricErrorKind::UnknownRoute.into())
-    }
-
-    fn bury(&self, envelope: Envelope, cause: DropCause) -> RouteFuture {
-        let mut routes = self.lock();
-        if routes.buried.len() < Self::MAX_KEPT {
-            routes.buried.push((envelope, cause));
-        }
-        if let Some(stops) = routes.stops.clone() {
-            return Box::pin(async move {
-                if let Ok(permit) = stops.acquire().await {
-                    permit.forget();
-                }
-                Err(FabricErrorKind::Away.into())
-            });
-        }
-        let outcome = match routes.keeps_letters {
-            true => Outcome::DeadLettered(cause),
-            false => Outcome::Dropped(cause),
-        };
-        Box::pin(ready(Ok(outcome)))
-    }
-
-    fn reach(&self, route: &RouteId, _: Direction, reach: Reach) {
-        self.lock().reaches.insert(route.clone(), reach);
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        self.ends(route)?.sink().ok_or(FabricError::SinkTaken)
     }
 
     fn is_wanted(&self, route: &RouteId) -> bool {
@@ -228,7 +242,78 @@ impl Fabric for MemoryFabric {
     }
 }
 
-/// What a test does to one ingress route, and what it sees of it. Clones are one probe.
+/// A [`RouteStore`] in memory.
+#[derive(Debug, Default)]
+pub struct MemoryRouteStore {
+    rows: Mutex<BTreeMap<u64, Arc<Envelope>>>,
+    letters: Arc<Mutex<Vec<DeadLetter>>>,
+    is_full: AtomicBool,
+}
+
+impl MemoryRouteStore {
+    /// Returns the dead letters.
+    #[must_use]
+    pub fn dead_letters(&self) -> Vec<DeadLetter> {
+        lock(&self.letters).clone()
+    }
+
+    /// Makes writes fail, or succeed again.
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    fn write(&self, write: impl FnOnce()) -> StoreFuture<'_, ()> {
+        let has_room = !self.is_full.load(Ordering::Relaxed);
+        Box::pin(ready(has_room.then(write).ok_or(StoreUnavailable)))
+    }
+}
+
+impl RouteStore for MemoryRouteStore {
+    fn recovered(&self) -> SpoolContents {
+        let rows = lock(&self.rows);
+        let bounds = rows.keys().next().zip(rows.keys().next_back());
+        SpoolContents {
+            range: bounds.map_or(0..0, |(first, last)| *first..last + 1),
+            messages: rows.len() as u64,
+            bytes: rows.values().map(|row| row.payload.len() as u64).sum(),
+        }
+    }
+
+    fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+        self.write(|| lock(&self.rows).extend(rows))
+    }
+
+    fn read(&self, wanted: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
+        let rows = lock(&self.rows);
+        let found: Vec<_> = match wanted {
+            Rows::Range(range, limit) => rows.range(range).take(limit).collect(),
+            Rows::List(seqs) => seqs.iter().filter_map(|seq| rows.get_key_value(seq)).collect(),
+        };
+        let found = found.into_iter().map(|(seq, envelope)| SpoolRow {
+            seq: *seq,
+            envelope: Some(Envelope::clone(envelope)),
+        });
+        Box::pin(ready(Ok(found.collect())))
+    }
+
+    fn remove(&self, seqs: Vec<u64>) -> StoreFuture<'_, ()> {
+        let mut rows = lock(&self.rows);
+        for seq in seqs {
+            rows.remove(&seq);
+        }
+        Box::pin(ready(Ok(())))
+    }
+
+    fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
+        self.write(|| lock(&self.letters).push(letter))
+    }
+
+    fn remember(&self, _: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+}
+
+/// The scripted sink of a route. Clones refer to the same probe.
 #[derive(Debug, Clone)]
 pub struct IngressProbe(Arc<Probe>);
 
@@ -236,110 +321,80 @@ pub struct IngressProbe(Arc<Probe>);
 struct Probe {
     state: Mutex<ProbeState>,
     arrived: Notify,
-    /// One permit lets one held call go on.
-    held: Semaphore,
+    completer: Completer,
+    ends: Ends,
 }
 
 #[derive(Debug)]
 struct ProbeState {
-    always: Answer,
-    script: VecDeque<Answer>,
+    always: Outcome,
+    script: VecDeque<Outcome>,
     kept: VecDeque<Envelope>,
     seen: u64,
-    stalled: bool,
-    waiting_for_room: Vec<Waker>,
     holds: bool,
-    held_now: usize,
-    closed: bool,
-}
-
-type Answer = Result<Outcome, FabricErrorKind>;
-
-impl ProbeState {
-    fn new(outcome: Outcome) -> Self {
-        Self {
-            always: Ok(outcome),
-            script: VecDeque::new(),
-            kept: VecDeque::new(),
-            seen: 0,
-            stalled: false,
-            waiting_for_room: Vec::new(),
-            holds: false,
-            held_now: 0,
-            closed: false,
-        }
-    }
-
-    fn wake_all(&mut self) {
-        self.waiting_for_room.drain(..).for_each(Waker::wake);
-    }
+    /// Releases that no held message has used yet.
+    releases: usize,
+    held: VecDeque<(DeliveryId, Outcome)>,
 }
 
 impl IngressProbe {
-    /// From now on every call is answered so, after what is scripted.
+    /// Sets the outcome for messages after the scripted ones.
     pub fn answer(&self, outcome: Outcome) {
-        self.lock().always = Ok(outcome);
+        self.lock().always = outcome;
     }
 
-    /// From now on every call fails so, after what is scripted.
-    pub fn fail(&self, kind: FabricErrorKind) {
-        self.lock().always = Err(kind);
-    }
-
-    /// Scripts the answer of one more call.
+    /// Scripts the outcome of one more message.
     pub fn then(&self, outcome: Outcome) -> &Self {
-        self.lock().script.push_back(Ok(outcome));
+        self.lock().script.push_back(outcome);
         self
     }
 
-    /// Scripts the failure of one more call.
-    pub fn then_fail(&self, kind: FabricErrorKind) -> &Self {
-        self.lock().script.push_back(Err(kind));
-        self
-    }
-
-    /// Not ready from now on: backpressure.
+    /// Stops admitting messages, which stay in the source's backlog.
     pub fn stall(&self) {
-        self.lock().stalled = true;
+        self.route().set_memory_limit(Some(0));
     }
 
-    /// Ready again.
+    /// Admits messages again.
     pub fn resume(&self) {
-        let mut state = self.lock();
-        state.stalled = false;
-        state.wake_all();
+        self.route().set_memory_limit(None);
     }
 
-    /// From now on calls are taken and not answered, until released.
+    /// Pauses or resumes the route.
+    pub fn pause(&self, paused: bool) {
+        self.route().set_paused(paused);
+    }
+
+    /// Receives messages without answering them until they are released.
     pub fn hold(&self) {
         self.lock().holds = true;
     }
 
-    /// Lets `calls` held calls go on; ones that come later are held again.
-    pub fn release(&self, calls: usize) {
-        self.0.held.add_permits(calls);
+    /// Answers the next `messages` held messages, including ones that have not arrived yet.
+    pub fn release(&self, messages: usize) {
+        let mut state = self.lock();
+        state.releases += messages;
+        let count = state.releases.min(state.held.len());
+        state.releases -= count;
+        self.0.completer.complete(state.held.drain(..count));
     }
 
-    /// Lets every held call go on and holds no more.
+    /// Answers all held messages and holds no more.
     pub fn release_all(&self) {
-        let held = {
-            let mut state = self.lock();
-            state.holds = false;
-            state.held_now
-        };
-        self.release(held);
+        let mut state = self.lock();
+        state.holds = false;
+        self.0.completer.complete(state.held.drain(..));
     }
 
-    /// How many calls are held now.
+    /// Returns the number of held messages.
     #[must_use]
     pub fn held(&self) -> usize {
-        self.lock().held_now
+        self.lock().held.len()
     }
 
-    /// The next message that arrived, in order of the calls; waits for one.
+    /// Waits for the next message.
     ///
     /// # Cancel safety
-    /// Safe.
+    /// This method is cancel safe.
     pub async fn next(&self) -> Envelope {
         loop {
             let arrived = self.0.arrived.notified();
@@ -350,140 +405,107 @@ impl IngressProbe {
         }
     }
 
-    /// The next message that arrived, if there is one.
+    /// Returns the next message, if one has arrived.
     #[must_use]
     pub fn try_next(&self) -> Option<Envelope> {
         self.lock().kept.pop_front()
     }
 
-    /// How many messages arrived since the start.
+    /// Returns the number of messages that have arrived.
     #[must_use]
     pub fn seen(&self) -> u64 {
         self.lock().seen
     }
 
-    /// Ends the route: every later call fails as [`FabricErrorKind::Closed`].
+    /// Closes the route.
     pub fn close(&self) {
-        let mut state = self.lock();
-        state.closed = true;
-        state.wake_all();
+        self.0.ends.close();
+    }
+
+    /// Returns the route's engine.
+    #[must_use]
+    pub fn route(&self) -> Engine {
+        self.0.ends.engine().clone()
+    }
+
+    /// Sets the state of the sink's connection.
+    pub fn set_state(&self, state: ConnectionState) {
+        self.0.completer.set_state(state);
     }
 
     fn lock(&self) -> MutexGuard<'_, ProbeState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 
-    fn take(&self, envelope: Envelope) -> (Answer, Option<HeldCall>) {
+    fn receive(&self, id: DeliveryId, envelope: Envelope) {
         let mut state = self.lock();
-        if state.closed {
-            return (Err(FabricErrorKind::Closed), None);
-        }
         state.seen += 1;
         if state.kept.len() >= MemoryFabric::MAX_KEPT {
             state.kept.pop_front();
         }
         state.kept.push_back(envelope);
-        let held = state.holds.then(|| {
-            state.held_now += 1;
-            HeldCall(self.clone())
-        });
-        let answer = match state.script.pop_front() {
-            Some(answer) => answer,
-            None => state.always.clone(),
-        };
-        drop(state);
+        let outcome = state.script.pop_front();
+        let outcome = outcome.unwrap_or_else(|| state.always.clone());
+        if state.holds {
+            state.held.push_back((id, outcome));
+            drop(state);
+            self.release(0);
+        } else {
+            self.0.completer.complete([(id, outcome)]);
+        }
         self.0.arrived.notify_one();
-        (answer, held)
     }
 }
 
-/// Counts a held call for as long as its future lives.
-#[derive(Debug)]
-struct HeldCall(IngressProbe);
-
-impl HeldCall {
-    async fn released(self) {
-        if let Ok(permit) = self.0.0.held.acquire().await {
-            permit.forget();
-        }
-    }
-}
-
-impl Drop for HeldCall {
-    fn drop(&mut self) {
-        self.0.lock().held_now -= 1;
-    }
-}
-
+/// The scripted source of a route.
 #[derive(Debug, Clone)]
-struct MemoryIngress {
-    probe: IngressProbe,
-}
-
-impl Service<Envelope> for MemoryIngress {
-    type Response = Outcome;
-    type Error = FabricError;
-    type Future = RouteFuture;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
-        let mut state = self.probe.lock();
-        if state.closed {
-            return Poll::Ready(Err(FabricErrorKind::Closed.into()));
-        }
-        if !state.stalled {
-            return Poll::Ready(Ok(()));
-        }
-        if !state
-            .waiting_for_room
-            .iter()
-            .any(|waker| waker.will_wake(cx.waker()))
-        {
-            state.waiting_for_room.push(cx.waker().clone());
-        }
-        Poll::Pending
-    }
-
-    fn call(&mut self, envelope: Envelope) -> RouteFuture {
-        // Taken in the call, not in its future: the order of calls is the order a test sees.
-        let (answer, held) = self.probe.take(envelope);
-        Box::pin(async move {
-            if let Some(held) = held {
-                held.released().await;
-            }
-            answer.map_err(FabricError::from)
-        })
-    }
-}
-
-/// What a test sends through one egress route.
-#[derive(Debug, Clone)]
-pub struct EgressProbe {
-    sender: DeliverySender,
-}
+pub struct EgressProbe(Ends);
 
 impl EgressProbe {
-    /// Pushes a one-way message; the future inside is its outcome.
-    ///
-    /// # Errors
-    /// [`Closed`] when the adapter ended.
-    pub async fn push(&self, envelope: Envelope) -> Result<Settled, Closed> {
-        self.sender.send(envelope, false, None).await
+    /// Sends a message at once, and returns a future for its outcome.
+    pub fn push(&self, envelope: Envelope) -> PendingOutcome {
+        self.send(envelope, None)
     }
 
-    /// Pushes a request; its outcome should be a reply.
-    ///
-    /// # Errors
-    /// [`Closed`] when the adapter ended.
-    pub async fn request(&self, envelope: Envelope, deadline: Instant) -> Result<Settled, Closed> {
-        self.sender.send(envelope, true, Some(deadline)).await
+    /// Sends a request that times out at `deadline`, and returns a future for its outcome.
+    pub fn request(&self, envelope: Envelope, deadline: Instant) -> PendingOutcome {
+        self.send(envelope, Some(deadline))
     }
 
-    /// The bare sender.
+    /// Returns the route's engine.
     #[must_use]
-    pub const fn sender(&self) -> &DeliverySender {
-        &self.sender
+    pub fn route(&self) -> Engine {
+        self.0.engine().clone()
+    }
+
+    fn send(&self, envelope: Envelope, deadline: Option<Instant>) -> PendingOutcome {
+        let mut source = self.0.source();
+        let mut offer = source.filter(Some(0), envelope);
+        offer.deadline = deadline;
+        source.enqueue(offer);
+        let mut acks = Vec::new();
+        let _: Poll<()> = source.poll_acks(&mut Context::from_waker(Waker::noop()), &mut acks);
+        PendingOutcome { source, acks }
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// The outcome of a message that an [`EgressProbe`] sent. Dropping it does not cancel the message.
+#[derive(Debug)]
+pub struct PendingOutcome {
+    source: SourceHandle,
+    acks: Vec<crate::Ack>,
+}
+
+impl Future for PendingOutcome {
+    type Output = Outcome;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        let Self { source, acks } = self.get_mut();
+        loop {
+            if let Some(ack) = acks.pop() {
+                return Poll::Ready(ack.outcome);
+            }
+            std::task::ready!(source.poll_acks(cx, acks));
+        }
+    }
+}

@@ -117,7 +117,7 @@ metrics! {
     ROUTE_DEAD_LETTERED: Counter "route_dead_lettered_total" [ROUTE, CAUSE] "Messages dead-lettered, by cause.";
     ROUTE_EXPIRED: Counter "route_expired_total" [ROUTE] "Messages that expired before delivery.";
     ROUTE_RETRIES: Counter "route_retries_total" [ROUTE, CAUSE] "Delivery retries, by the cause of the previous failure.";
-    ROUTE_RETRY_BUDGET_EXHAUSTED: Counter "route_retry_budget_exhausted_total" [ROUTE] "Times a retry was delayed because the retry budget was exhausted.";
+    ROUTE_REQUEUED: Counter "route_requeued_total" [ROUTE] "Messages returned to a source that will redeliver them.";
     ROUTE_DUPLICATES_POSSIBLE: Counter "route_duplicates_possible_total" [ROUTE] "Resent messages that may be duplicates at the destination.";
     ROUTE_DUPLICATES_SUPPRESSED: Counter "route_duplicates_suppressed_total" [ROUTE] "Messages skipped because their ID was already delivered.";
     ROUTE_INDETERMINATE: Counter "route_indeterminate_total" [ROUTE] "Delivery attempts with an unknown outcome.";
@@ -159,7 +159,7 @@ metrics! {
     BROKER_SEND_WINDOW: Gauge "broker_send_window" [BROKER] "Maximum number of unacknowledged messages that the broker allows.";
 
     PEER_CONNECTIONS: Gauge "peer_connections" [DIRECTION] "Connections to weida peers.";
-    PEER_ARRIVALS_LOST: Counter "peer_arrivals_lost_total" [] "Transfers from disconnected peers that were dropped because the route was full.";
+    PEER_ARRIVALS_LOST: Counter "peer_arrivals_lost_total" [] "Transfers from disconnected peers that were still unread at shutdown.";
     PEER_STREAMS: Gauge "peer_streams" [DIRECTION] "Open streams of weida peers.";
     QUIC_PACKETS_LOST: Counter "quic_packets_lost_total" [DIRECTION] "QUIC packets declared lost.";
     QUIC_UDP_BYTES: Counter "quic_udp_bytes_total" [DIRECTION] "Bytes of UDP payload.";
@@ -287,6 +287,8 @@ values! {
     Paused = "paused",
     /// It cannot go on by itself.
     Broken = "broken",
+    /// Messages are being dead-lettered or dropped.
+    Failing = "failing",
 }
 
 values! {
@@ -411,7 +413,7 @@ mod tests {
         let values: Vec<_> = RouteState::ALL.iter().map(|state| state.as_str()).collect();
         assert_eq!(
             values,
-            ["flowing", "idle", "blocked", "retrying", "paused", "broken"]
+            ["flowing", "idle", "blocked", "retrying", "paused", "broken", "failing"]
         );
     }
 

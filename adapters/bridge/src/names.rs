@@ -179,6 +179,12 @@ impl Space {
         self
     }
 
+    /// Returns the same syntax without a length limit.
+    #[must_use]
+    pub const fn unbounded(self) -> Self {
+        self.max_bytes(usize::MAX)
+    }
+
     /// Spells a name of this space in `target`.
     ///
     /// # Errors

@@ -1,6 +1,5 @@
 //! What a failed requester hears: the same word, whichever protocol it speaks. [reconciled 3] [reconciled R6]
 
-use crate::fabric::{FabricError, FabricErrorKind};
 use crate::outcome::{DropCause, Outcome, Refusal};
 
 /// Why a request got no answer.
@@ -21,16 +20,7 @@ pub enum NoAnswer {
 impl NoAnswer {
     /// What the end of a request without a reply comes to.
     #[must_use]
-    pub fn of(result: &Result<Outcome, FabricError>) -> Self {
-        match result {
-            Ok(outcome) => Self::of_outcome(outcome),
-            // It was on its way when its time was over.
-            Err(error) if error.kind() == FabricErrorKind::Timeout => Self::Indeterminate,
-            Err(_) => Self::NoReply,
-        }
-    }
-
-    fn of_outcome(outcome: &Outcome) -> Self {
+    pub fn of(outcome: &Outcome) -> Self {
         if outcome.reached_nobody() {
             return Self::UnknownEndpoint;
         }
@@ -40,7 +30,7 @@ impl NoAnswer {
             Outcome::Refused(Refusal::TooLarge) | Outcome::Dropped(DropCause::TooLarge) => {
                 Self::TooLarge
             }
-            Outcome::Dropped(DropCause::Expired) | Outcome::Expired => Self::NoReply,
+            Outcome::Dropped(DropCause::Expired) | Outcome::Expired | Outcome::Unavailable => Self::NoReply,
             // What is kept aside may yet be delivered by an operator: asking again would be asking twice.
             Outcome::Refused(_)
             | Outcome::Dropped(_)
@@ -84,11 +74,10 @@ mod tests {
     /// The column of requests, row by row.
     #[test]
     fn reconciled_r6_a_failed_requester_hears_one_word() {
-        let fanned = |copies, dropped| Ok(Outcome::Fanned { copies, dropped });
-        let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let dropped = |cause| Ok(Outcome::Dropped(cause));
-        let buried = |cause| Ok(Outcome::DeadLettered(cause));
-        let failed = |kind| Err(FabricError::new(kind));
+        let fanned = |copies, dropped| Outcome::Fanned { copies, dropped };
+        let refused = |refusal| Outcome::Refused(refusal);
+        let dropped = |cause| Outcome::Dropped(cause);
+        let buried = |cause| Outcome::DeadLettered(cause);
         for (result, word) in [
             (dropped(DropCause::NoSubscriber), "unknown-endpoint"),
             (fanned(0, 0), "unknown-endpoint"),
@@ -102,17 +91,15 @@ mod tests {
             (refused(Refusal::QueueFull), "rejected"),
             (dropped(DropCause::QueueFull), "rejected"),
             (fanned(0, 2), "rejected"),
-            (Ok(Outcome::Filtered), "rejected"),
+            (Outcome::Filtered, "rejected"),
             (refused(Refusal::TooLarge), "too-large"),
             (dropped(DropCause::TooLarge), "too-large"),
             (dropped(DropCause::Expired), "no-reply"),
-            (Ok(Outcome::Expired), "no-reply"),
-            (Ok(Outcome::Accepted), "no-reply"),
+            (Outcome::Expired, "no-reply"),
+            (Outcome::Accepted, "no-reply"),
             (fanned(1, 0), "no-reply"),
-            (failed(FabricErrorKind::Away), "no-reply"),
-            (failed(FabricErrorKind::NotConnected), "no-reply"),
-            (failed(FabricErrorKind::Timeout), "indeterminate"),
-            (Ok(Outcome::Indeterminate), "indeterminate"),
+            (Outcome::Unavailable, "no-reply"),
+            (Outcome::Indeterminate, "indeterminate"),
         ] {
             assert_eq!(NoAnswer::of(&result).as_str(), word, "{result:?}");
         }

@@ -1,5 +1,7 @@
 //! What became of one message, and when its source may be settled [reconciled 3, 4].
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use weida_core::PeerIdentity;
 
@@ -36,9 +38,14 @@ pub enum Outcome {
     Filtered,
     /// Its own lifetime ended before it was delivered.
     Expired,
-    /// Nobody can know whether it arrived.
+    /// The destination cannot take the message now, and does not have it.
+    Unavailable,
+    /// The connection ended with the message in flight, so it may or may not have arrived.
     Indeterminate,
 }
+
+/// A description of a failure for operators. It names the object and quotes the peer.
+pub type Reason = Cow<'static, str>;
 
 impl Outcome {
     /// The level reached, if any.
@@ -64,6 +71,7 @@ impl Outcome {
             | Self::DeadLettered(_)
             | Self::Filtered
             | Self::Expired
+            | Self::Unavailable
             | Self::Indeterminate => None,
         }
     }

@@ -1,7 +1,6 @@
-//! One configured route as every adapter sees it: direction, pattern, what it promises and what it loses.
-//!
-//! The foreign half of a route (filter, queue, subject) stands in the adapter's own configuration, keyed by [`RouteId`].
+//! The settings of a route that adapters share. Each adapter configures its own end separately.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -9,8 +8,10 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::names::{Captures, ReservedNameError, ReservedNames, Template};
+use crate::envelope::Envelope;
+use crate::names::{Captures, NameError, ReservedNameError, ReservedNames, Space, Template, WEIDA};
 use crate::outcome::{DropCause, Level};
+use crate::topic::Topic;
 
 /// Name of a configured route; cloning is a reference count.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -48,49 +49,156 @@ impl fmt::Debug for RouteId {
     }
 }
 
-/// What every adapter needs to know of one configured route.
+/// The settings of a route that its source and its sink need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Its name in configuration, metrics and logs.
+    /// The route's name.
     pub id: RouteId,
-    /// Which side brings the messages.
-    pub direction: Direction,
-    /// The weida side of the route.
-    pub pattern: Pattern,
-    /// Whether a message may be lost or may come twice.
+    /// Whether the route carries requests, whose replies go back to the source.
+    pub is_request: bool,
+    /// The delivery guarantee.
     pub delivery: DeliveryClass,
-    /// The level at which the source is settled.
+    /// The level that the destination must reach before the source is acknowledged.
     pub ack_on: AckOn,
-    /// Ingress: builds the weida topic; egress: builds the foreign name.
+    /// The topic syntax of the source.
+    pub source_syntax: &'static Space,
+    /// The source's filter, in its syntax. `{1}` and `{rest}` refer to its wildcards.
+    pub filter: String,
+    /// The template for a message's name at the destination.
     pub topic: Template,
-    /// True: the claims of the foreign side (login, foreign id) travel as metadata, marked unproved.
+    /// The tenant that owns the route.
+    pub tenant: Option<Arc<str>>,
+    /// Whether MQTT topics map to the other end's names the way nats-server maps them.
+    pub nats_names: bool,
+    /// Whether the sender's login and client ID travel as headers.
     pub labels: bool,
-    /// What happens to a message that its source marked as retained.
+    /// What happens to a retained message.
     pub retain: RetainPolicy,
-    /// Largest payload of this route, in bytes; one byte more is `too_large`.
+    /// The largest payload, in bytes.
     pub max_message_bytes: usize,
-    /// Bound of a request and its reply; never `None` on a request or reply route.
+    /// How long a message may take. Always set on a request route.
     pub timeout: Option<Duration>,
-    /// What is lost by configuration, for display.
+    /// What the route can lose by its configuration, for display.
     pub loss: Vec<NamedLoss>,
 }
 
+/// A message that has no valid name at the destination.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct NameRejected {
+    /// The cause to reject the message with.
+    pub cause: DropCause,
+    /// What is wrong with the name.
+    pub reason: String,
+}
+
 impl Route {
-    /// Renders a message's name at the destination. Adapters use this instead of
-    /// [`Template::render`] wherever the name decides who receives the message.
+    /// Creates a one-way, at-least-once route from every weida topic, with default settings.
+    #[must_use]
+    pub fn new(id: RouteId, topic: Template) -> Self {
+        Self {
+            id,
+            is_request: false,
+            delivery: DeliveryClass::AtLeastOnce,
+            ack_on: AckOn::Receipt,
+            source_syntax: &WEIDA,
+            filter: "#".to_owned(),
+            topic,
+            tenant: None,
+            nats_names: false,
+            labels: false,
+            retain: RetainPolicy::default(),
+            max_message_bytes: 1 << 20,
+            timeout: None,
+            loss: Vec::new(),
+        }
+    }
+
+    /// Renders a message's name at the destination.
+    ///
+    /// A weida topic may come out longer than the 256 bytes that a frame header holds.
     ///
     /// # Errors
-    /// The cause to drop the message with, if the template cannot be rendered or the name is in
-    /// a `reserved` space that the route does not name.
+    /// Fails if the template cannot be rendered, or if the name is in a `reserved` space that the
+    /// route does not spell out.
     pub fn destination_name(
         &self,
-        captures: &Captures<'_>,
+        envelope: &Envelope,
         reserved: &ReservedNames,
-    ) -> Result<String, DropCause> {
-        let name = self.topic.render(captures).map_err(|error| error.cause())?;
-        let checked = reserved.check(&name, || self.topic.literal_prefix(captures));
-        checked.map_err(|error| self.reject_reserved(&error))?;
-        Ok(name)
+    ) -> Result<String, NameRejected> {
+        let identity;
+        let template = if envelope.topic.is_mapped() {
+            identity = Template::identity(self.topic.space());
+            &identity
+        } else {
+            &self.topic
+        };
+        let name = self.with_captures(envelope, |captures| {
+            let name = template.render_unbounded(captures)?;
+            let checked = reserved.check(&name, || template.literal_prefix(captures));
+            Ok(checked.map(|()| name))
+        });
+        match name {
+            Ok(Ok(name)) => Ok(name),
+            Ok(Err(error)) => Err(NameRejected {
+                cause: self.reject_reserved(&error),
+                reason: error.to_string(),
+            }),
+            Err(error) => Err(NameRejected {
+                cause: error.cause(),
+                reason: format!("cannot render `{template}`: {error}"),
+            }),
+        }
+    }
+
+    /// Renders another template, such as an ordering key, from the same values as the destination
+    /// name.
+    ///
+    /// # Errors
+    /// See [`Template::render`].
+    pub fn render(&self, template: &Template, envelope: &Envelope) -> Result<String, NameError> {
+        self.with_captures(envelope, |captures| template.render_unbounded(captures))
+    }
+
+    /// Returns the start of a message's destination name that the message cannot influence.
+    #[must_use]
+    pub fn literal_prefix(&self, envelope: &Envelope) -> String {
+        let prefix = self.with_captures(envelope, |captures| Ok(self.topic.literal_prefix(captures)));
+        prefix.unwrap_or_default()
+    }
+
+    /// Returns whether equal topics always get the same destination name, so that a sink may cache
+    /// it.
+    #[must_use]
+    pub fn name_depends_only_on_topic(&self) -> bool {
+        !self.topic.uses_user() && !self.topic.uses_headers()
+    }
+
+    fn with_captures<T>(
+        &self,
+        envelope: &Envelope,
+        render: impl FnOnce(&Captures<'_>) -> Result<T, NameError>,
+    ) -> Result<T, NameError> {
+        let topic = &envelope.topic;
+        let (mut syntax, mut name) = (topic.syntax(), Cow::Borrowed(topic.as_str()));
+        if self.nats_names && !topic.is_mapped() {
+            name = Cow::Owned(nats_server_name(topic, self.source_syntax)?);
+            syntax = &WEIDA;
+        }
+        // A stored message may predate an edit of the route's source.
+        let filter = if syntax == self.source_syntax {
+            Cow::Borrowed(self.filter.as_str())
+        } else {
+            let translated = self.source_syntax.filter_to(syntax, &self.filter);
+            let all = || syntax.wildcards()[1].unwrap_or_default().to_owned();
+            Cow::Owned(translated.unwrap_or_else(|_| all()))
+        };
+        let syntax = syntax.unbounded();
+        let captures = Captures::new(&syntax, &filter, &name)
+            .meta(&envelope.meta)
+            .user(envelope.login())
+            .tenant(self.tenant.as_deref());
+        render(&captures)
     }
 
     /// Logs that a message was rejected for its name, and returns the cause to drop it with.
@@ -99,6 +207,35 @@ impl Route {
         warn!(route = %self.id, %error, "message rejected: destination name is reserved");
         DropCause::BadName
     }
+}
+
+/// Translates a topic to weida syntax with the mapping of nats-server's MQTT listener, where `/`
+/// stands for an empty level and `//` for a dot. The mapping is applied to topics from MQTT and
+/// reversed for all others.
+fn nats_server_name(topic: &Topic, source: &Space) -> Result<String, NameError> {
+    let from_mqtt = source.separator() == '/';
+    let name = topic.to_syntax(&WEIDA.unbounded())?;
+    if from_mqtt && topic.syntax() != source {
+        // Version 0.2 stored topics after mapping them.
+        return Ok(name);
+    }
+    let mut out = String::with_capacity(name.len() + 8);
+    for (index, segment) in WEIDA.split(&name).enumerate() {
+        if index > 0 {
+            out.push(WEIDA.separator());
+        }
+        if from_mqtt {
+            let mut level = String::new();
+            WEIDA.decode(segment, &mut level);
+            if level.is_empty() {
+                out.push('/');
+            }
+            out.push_str(&level.replace('.', "//"));
+        } else if segment != "/" {
+            WEIDA.encode(&segment.replace("//", "."), &mut out);
+        }
+    }
+    Ok(out)
 }
 
 /// Names of headers; one that ends in `*` stands for every name with that beginning. Cloning is a reference count.
@@ -136,26 +273,6 @@ impl<'a> FromIterator<&'a str> for MetaNames {
     }
 }
 
-/// Which way a route runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Direction {
-    /// Foreign to weida.
-    Ingress,
-    /// Weida to foreign.
-    Egress,
-}
-
-impl Direction {
-    /// The word of logs and metric labels.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ingress => "ingress",
-            Self::Egress => "egress",
-        }
-    }
-}
-
 /// The weida side of a route. The first three are destinations, the last three sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Pattern {
@@ -171,17 +288,6 @@ pub enum Pattern {
     Pull,
     /// From requesters that dial a path bound here; the foreign answer is their reply.
     Reply,
-}
-
-impl Pattern {
-    /// The side on which weida stands in this pattern.
-    #[must_use]
-    pub const fn direction(self) -> Direction {
-        match self {
-            Self::Publish | Self::Push | Self::Request => Direction::Ingress,
-            Self::Subscribe | Self::Pull | Self::Reply => Direction::Egress,
-        }
-    }
 }
 
 /// What a route promises when something breaks.
@@ -343,15 +449,54 @@ mod tests {
         );
     }
 
+    const MQTT: Space = Space::new('/').one("+").rest("#").reserve("+#\0");
+
+    fn name(route: &Route, topic: Topic) -> String {
+        let envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());
+        route.destination_name(&envelope, &ReservedNames::NONE).unwrap()
+    }
+
+    fn route(from: &'static Space, filter: &str, template: &str, to: &Space) -> Route {
+        Route {
+            source_syntax: from,
+            filter: filter.to_owned(),
+            ..Route::new("r".into(), Template::parse(template, to).unwrap())
+        }
+    }
+
     #[test]
-    fn patterns_know_their_direction() {
-        let ingress: Vec<_> = Pattern::ALL
-            .iter()
-            .filter(|pattern| pattern.direction() == Direction::Ingress)
-            .collect();
-        assert_eq!(
-            ingress,
-            [&Pattern::Publish, &Pattern::Push, &Pattern::Request]
-        );
+    fn long_topic_is_not_limited_by_the_weida_frame() {
+        let long = "a/".repeat(200) + "b";
+        let to_mqtt = route(&MQTT, "#", "{topic}", &MQTT);
+        assert_eq!(name(&to_mqtt, Topic::new(&MQTT, long.as_str())), long);
+        let to_weida = route(&MQTT, "#", "{topic}", &WEIDA);
+        let crossed = name(&to_weida, Topic::new(&MQTT, long.as_str()));
+        assert_eq!(name(&to_mqtt, Topic::new(&WEIDA, crossed)), long);
+    }
+
+    #[test]
+    fn stored_topic_in_another_syntax_matches_the_translated_filter() {
+        let route = route(&MQTT, "plant/+/#", "site.{1}.{rest}", &WEIDA);
+        assert_eq!(name(&route, Topic::new(&MQTT, "plant/7/t")), "site.7.t");
+        assert_eq!(name(&route, Topic::new(&WEIDA, "plant.7.t")), "site.7.t");
+        assert_eq!(name(&route, Topic::mapped("site.7.t")), "site.7.t");
+    }
+
+    #[test]
+    fn nats_server_mapping_round_trips() {
+        let mut out = route(&MQTT, "#", "{topic}", &WEIDA);
+        let mut back = route(&WEIDA, "#", "{topic}", &MQTT);
+        (out.nats_names, back.nats_names) = (true, true);
+        for (mqtt, nats) in [
+            ("foo/bar", "foo.bar"),
+            ("/foo/bar", "/.foo.bar"),
+            ("foo/bar/", "foo.bar./"),
+            ("foo//bar", "foo./.bar"),
+            ("/", "/./"),
+            ("v1.0/x.y", "v1//0.x//y"),
+        ] {
+            assert_eq!(name(&out, Topic::new(&MQTT, mqtt)), nats);
+            assert_eq!(name(&back, Topic::new(&WEIDA, nats)), mqtt);
+        }
     }
 }

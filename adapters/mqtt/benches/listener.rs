@@ -10,7 +10,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -22,10 +21,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tower_service::Service;
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
-    AckOn, Deliveries, DeliveryClass, Direction, Envelope, Fabric, FabricError, FabricErrorKind,
-    Ledger, Outcome, Pattern, RetainPolicy, Route, RouteId, RouteService, Template, WEIDA,
+    ConnectionState, Fabric, MemoryFabric, Outcome, Route, RouteId, SinkHandle, Template, WEIDA,
 };
 use weida_mqtt::MqttAdapter;
 use weida_mqtt::codec::{
@@ -39,36 +37,16 @@ use weida_mqtt::config::{
 const MESSAGES: u64 = 20_000;
 const WINDOW: u64 = 60;
 
-/// A route whose far side takes everything at once.
-#[derive(Debug, Clone)]
-struct Sink;
-
-impl Service<Envelope> for Sink {
-    type Response = Outcome;
-    type Error = FabricError;
-    type Future = std::future::Ready<Result<Outcome, FabricError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, envelope: Envelope) -> Self::Future {
-        drop(envelope);
-        std::future::ready(Ok(Outcome::Receipt))
-    }
-}
-
-impl Fabric for Sink {
-    fn ingress(&self, _: &RouteId) -> Result<RouteService, FabricError> {
-        Ok(RouteService::new(Self))
-    }
-
-    fn deliveries(&self, _: &RouteId) -> Result<Deliveries, FabricError> {
-        Err(FabricError::new(FabricErrorKind::UnknownRoute))
-    }
-
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        Ok(Ledger::new(route.clone()))
+/// A destination that takes everything at once.
+async fn discard(mut sink: SinkHandle) {
+    sink.set_state(ConnectionState::Connected);
+    let mut batch = Vec::new();
+    while sink.recv_many(&mut batch, 256).await.is_some() {
+        sink.complete(
+            batch
+                .drain(..)
+                .map(|delivery| (delivery.id, Outcome::Receipt)),
+        );
     }
 }
 
@@ -82,19 +60,14 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         subscribe: everything,
         ..Grant::default()
     };
-    let route = Route {
-        id: RouteId::new("in"),
-        direction: Direction::Ingress,
-        pattern: Pattern::Push,
-        delivery: DeliveryClass::AtLeastOnce,
-        ack_on: AckOn::Receipt,
-        topic: Template::parse("{topic}", &WEIDA).unwrap(),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
-    };
+    let topic = Template::parse("{topic}", &WEIDA).unwrap();
+    let route = Route::new(RouteId::new("in"), topic);
+    let fabric = MemoryFabric::new();
+    fabric.add_route("in", RouteSettings::default());
+    let (sink, stopped) = (fabric.sink(&route.id).unwrap(), stop.clone());
+    tasks.spawn(async move {
+        stopped.run_until_cancelled(discard(sink)).await;
+    });
     let filter = TopicFilter::parse("weida/#").unwrap();
     let mut config = Config {
         listeners: vec![listener],
@@ -103,7 +76,7 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         ..Config::default()
     };
     config.limits.per_ip_exempt_loopback = true;
-    let adapter = MqttAdapter::new(config, Arc::new(Sink)).unwrap();
+    let adapter = MqttAdapter::new(config, Arc::new(fabric)).unwrap();
     let bound = adapter.bind().await.unwrap();
     let addr = bound.local_addrs()[0].at.ip().unwrap();
     let stop = stop.clone();

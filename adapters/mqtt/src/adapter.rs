@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
-use weida_bridge::{Deliveries, Fabric};
+use weida_bridge::Fabric;
 
 use self::plan::{Change, Core, Plan};
 pub use self::renewal::{Renewal, RenewalError, Renewer};
@@ -30,7 +30,7 @@ pub struct MqttAdapter {
     core: Arc<Core>,
     /// In the order of the configuration.
     sites: Vec<Arc<Site<IngressRoutes>>>,
-    egress: Vec<(Egress, Deliveries)>,
+    egress: Vec<Egress>,
     changes: mpsc::Receiver<Change>,
     keeping: Option<Keeping>,
     drain: Duration,
@@ -294,8 +294,8 @@ impl Bound {
         for served in listeners {
             serving.spawn(served.run(stop.clone(), drain));
         }
-        for (route, deliveries) in egress {
-            delivering.spawn(route.run(deliveries, stop.clone(), drain));
+        for route in egress {
+            delivering.spawn(route.run(stop.clone(), drain));
         }
         let figures = Arc::clone(&core);
         delivering.spawn(sys::run(move || figures.sys_topics(), stop.clone()));
@@ -318,8 +318,8 @@ impl Bound {
                     for served in change.listeners {
                         serving.spawn(served.run(stop.clone(), drain));
                     }
-                    for (route, deliveries) in change.egress {
-                        delivering.spawn(route.run(deliveries, stop.clone(), drain));
+                    for route in change.egress {
+                        delivering.spawn(route.run(stop.clone(), drain));
                     }
                 }
                 Some(ended) = serving.join_next(), if !serving.is_empty() => {

@@ -12,7 +12,7 @@ mod grant;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weida_bridge::{MetaNames, Route};
+use weida_bridge::Route;
 
 pub use crate::codec::TopicFilter;
 pub use bind::Bind;
@@ -25,9 +25,9 @@ pub use grant::{Glob, Grant, GrantFilter, PublishRate, Who};
 pub struct Config {
     /// Bound addresses, each with its own rules. At least one.
     pub listeners: Vec<ListenerConfig>,
-    /// Routes from these listeners to weida.
+    /// Routes that start at these listeners.
     pub ingress: Vec<IngressRoute>,
-    /// Routes from weida to the sessions of a listener group.
+    /// Routes to the sessions of a listener group.
     pub egress: Vec<EgressRoute>,
     /// Who may do what, in file order; the first that matches decides alone. Empty denies all.
     pub grants: Vec<Grant>,
@@ -439,7 +439,7 @@ pub enum Qos0Refusal {
     Disconnect,
 }
 
-/// A route from a listener's clients to weida.
+/// A route that starts at a listener.
 #[derive(Debug, Clone)]
 pub struct IngressRoute {
     /// The half every adapter shares.
@@ -450,13 +450,6 @@ pub struct IngressRoute {
     pub filter: TopicFilter,
     /// A publish above it enters as this QoS. Default 2.
     pub qos_cap: u8,
-    /// User properties that stay behind. With any listed, those that find no room among the headers of the route do too, the
-    /// last ones first; without, such a publish is refused.
-    pub drop_meta: MetaNames,
-    /// Requests that wait for an answer at once, request routes only. Default 4096.
-    pub max_pending_replies: usize,
-    /// What an unknown destination means for the publisher. Default false: acknowledged 0x10.
-    pub hold_unroutable: bool,
 }
 
 impl IngressRoute {
@@ -467,35 +460,23 @@ impl IngressRoute {
             listener: listener.into(),
             filter,
             qos_cap: 2,
-            drop_meta: MetaNames::default(),
-            max_pending_replies: 4096,
-            hold_unroutable: false,
         }
     }
 }
 
-/// A route from weida to the sessions of the group that a listener belongs to.
+/// A route to the sessions of the group that a listener belongs to.
 #[derive(Debug, Clone)]
 pub struct EgressRoute {
     /// The half every adapter shares; its `topic` template makes the MQTT topic.
     pub route: Route,
     /// Any listener of the group that receives.
     pub listener: Box<str>,
-    /// The weida filter of the route, which `{1}` and `{rest}` of its template refer to. Default
-    /// `#`.
-    pub filter: Box<str>,
     /// QoS of the publish. Default 1.
     pub qos: u8,
     /// Every message is retained, whatever the route's own policy says.
     pub retain: bool,
     /// How the answer of a reply route is found.
     pub reply: ReplyMode,
-    /// Requests that wait for an answer at once, reply routes only. Default 4096.
-    pub max_pending_replies: usize,
-    /// How long `ack_on = receipt` waits for the acknowledgements of the sessions. Default 10 s.
-    pub attempt_timeout: Duration,
-    /// Deliveries whose acknowledgement is awaited at once. Default 256.
-    pub in_flight: usize,
 }
 
 impl EgressRoute {
@@ -504,13 +485,9 @@ impl EgressRoute {
         Self {
             route,
             listener: listener.into(),
-            filter: "#".into(),
             qos: 1,
             retain: false,
             reply: ReplyMode::ResponseTopic,
-            max_pending_replies: 4096,
-            attempt_timeout: Duration::from_secs(10),
-            in_flight: 256,
         }
     }
 }
@@ -571,9 +548,7 @@ pub struct Limits {
     pub max_finishing_bytes: usize,
     /// Connections of one listener that have not sent their CONNECT; while more of them wait, the oldest is closed after a second. Default 1024.
     pub max_handshakes: usize,
-    /// User property pairs of one message. Default 32.
-    pub max_meta_entries: usize,
-    /// Bytes of those pairs. Default 8 KiB.
+    /// Bytes of the user properties of one message. Default 256 KiB.
     pub max_meta_bytes: usize,
 }
 
@@ -601,8 +576,7 @@ impl Default for Limits {
             max_finishing: 65_536,
             max_finishing_bytes: 64 << 20,
             max_handshakes: 1024,
-            max_meta_entries: 32,
-            max_meta_bytes: 8 << 10,
+            max_meta_bytes: weida_bridge::limits::MAX_META_BYTES,
         }
     }
 }

@@ -47,9 +47,10 @@ pub(crate) use wakes::Wakes;
 pub(crate) use will::{DueWill, Estate, Executor, NEVER, publication};
 
 use self::deadlines::Deadlines;
+use self::queue::Pushed;
 use crate::acl::Access;
 use crate::codec::TopicName;
-use crate::router::{Memberships, Replays, Router, give_back};
+use crate::router::{Memberships, Recipient, Replays, Router, Tracker, give_back};
 
 /// An MQTT session.
 #[derive(Debug)]
@@ -74,6 +75,8 @@ pub(crate) struct Session {
     waker: AtomicWaker,
     /// The grants changed since it began: what its subscriptions bring may not be granted any more.
     judged: AtomicBool,
+    /// Whether the session outlives its connection.
+    persistent: AtomicBool,
 }
 
 /// What a session knows of its newest connection.
@@ -111,6 +114,7 @@ impl Session {
             attached: Mutex::default(),
             waker: AtomicWaker::new(),
             judged: AtomicBool::new(false),
+            persistent: AtomicBool::new(false),
         }
     }
 
@@ -208,6 +212,46 @@ impl Session {
         wakes: Option<&mut Wakes>,
     ) -> (Enqueued, Token) {
         let pushed = self.outbound().push(copy, room);
+        self.wake_for(pushed, wakes)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), for a copy that comes from a route.
+    pub(crate) fn enqueue_routed(
+        self: &Arc<Self>,
+        copy: MessageCopy,
+        tracker: &Tracker<'_>,
+        wakes: Option<&mut Wakes>,
+    ) -> (Enqueued, Token) {
+        let (recipient, persistent) = (Recipient::Session(self.number), self.is_persistent());
+        let pushed = self
+            .outbound()
+            .push_routed(copy, tracker, recipient, persistent);
+        self.wake_for(pushed, wakes)
+    }
+
+    /// Returns whether the session outlives its connection.
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.persistent.load(Ordering::Relaxed)
+    }
+
+    fn set_persistent(&self, persistent: bool) {
+        self.persistent.store(persistent, Ordering::Relaxed);
+    }
+
+    /// Stops routes from waiting for a client that is offline or makes no progress.
+    pub(crate) fn stall(&self) {
+        self.outbound().stall();
+        self.shares.release_routes();
+    }
+
+    /// Tells waiting routes that this session can take messages again.
+    pub(crate) fn notify_routes(&self) {
+        if let Some(router) = self.router.upgrade() {
+            router.demand().notify();
+        }
+    }
+
+    fn wake_for(self: &Arc<Self>, pushed: Pushed, wakes: Option<&mut Wakes>) -> (Enqueued, Token) {
         match wakes {
             _ if pushed.enqueued == Enqueued::EndSession => self.overflow(),
             // Somebody else may be about to wake the driver, and take longer for it than there is room.

@@ -62,7 +62,7 @@ pub enum Refused {
         /// The broker.
         broker: Box<str>,
     },
-    /// The route stands in the wrong list or asks for a pattern that its other end cannot serve.
+    /// The route asks for a pattern that its other end cannot serve.
     #[error("route {route:?}: the pattern is not supported for this source or destination")]
     WrongPattern {
         /// The route.

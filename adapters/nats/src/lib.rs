@@ -18,9 +18,7 @@
 //! # async fn demo(stop: tokio_util::sync::CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
 //! use std::sync::Arc;
 //! use std::time::Duration;
-//! use weida_bridge::{
-//!     AckOn, DeliveryClass, Direction, MemoryFabric, Outcome, Pattern, RetainPolicy, Route, Template, WEIDA,
-//! };
+//! use weida_bridge::{MemoryFabric, Outcome, Route, Template, WEIDA};
 //! use weida_nats::client::{
 //!     Broker, BrokerSource, ConnectorConfig, NatsConnector, Origin, StreamOrigin,
 //! };
@@ -28,22 +26,9 @@
 //! let fabric = MemoryFabric::new();
 //! let orders = fabric.add_ingress("orders", Outcome::Receipt);
 //! let source = BrokerSource {
-//!     route: Route {
-//!         id: "orders".into(),
-//!         direction: Direction::Ingress,
-//!         pattern: Pattern::Push,
-//!         delivery: DeliveryClass::AtLeastOnce,
-//!         ack_on: AckOn::Receipt,
-//!         topic: Template::identity(&WEIDA),
-//!         labels: false,
-//!         retain: RetainPolicy::AsPublished,
-//!         max_message_bytes: 1 << 20,
-//!         timeout: None,
-//!         loss: Vec::new(),
-//!     },
+//!     route: Route::new("orders".into(), Template::identity(&WEIDA)),
 //!     broker: "plant".into(),
 //!     from: Origin::Stream(StreamOrigin::new("ORDERS", "weida")),
-//!     drop_meta: Default::default(),
 //! };
 //! let config = ConnectorConfig {
 //!     brokers: vec![Broker::new("plant", "nats://127.0.0.1:4222".parse()?)],
@@ -51,7 +36,7 @@
 //!     drain_timeout: Duration::from_secs(8),
 //!     ..ConnectorConfig::default()
 //! };
-//! NatsConnector::new(config, Arc::new(fabric))?.run(stop).await?;
+//! NatsConnector::new(config, Arc::new(fabric.clone()))?.run(stop).await?;
 //! println!("received {} orders", orders.seen());
 //! # Ok(()) }
 //! ```

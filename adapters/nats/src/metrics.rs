@@ -132,13 +132,11 @@ pub struct BrokerMetrics {
     pub terminated: Counter,
     /// Messages that came again.
     pub redelivered: Counter,
-    /// Messages that were held for longer than a route may take, and given back.
-    pub hold_expired: Counter,
     /// Messages that a stream took.
     pub published: Counter,
     /// Messages that a stream had already.
     pub duplicates: Counter,
-    /// Messages that were lost because one of our readers was too slow.
+    /// Core messages that were dropped because their route did not admit them in time.
     pub slow_consumer: Counter,
     /// Times a server said that it will close.
     pub lame_duck: Counter,
@@ -181,7 +179,6 @@ impl BrokerMetrics {
             nacked: Counter::default(),
             terminated: Counter::default(),
             redelivered: Counter::default(),
-            hold_expired: Counter::default(),
             published: Counter::default(),
             duplicates: Counter::default(),
             slow_consumer: Counter::default(),
@@ -280,7 +277,6 @@ impl BrokerMetrics {
             ("nacked_total", &self.nacked),
             ("terminated_total", &self.terminated),
             ("redelivered_total", &self.redelivered),
-            ("hold_expired_total", &self.hold_expired),
             ("slow_consumer_total", &self.slow_consumer),
             ("lame_duck_total", &self.lame_duck),
             ("server_errors_total", &self.server_errors),

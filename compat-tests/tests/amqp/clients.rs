@@ -136,8 +136,8 @@ async fn amqp_b06_clients_read_as_much_as_they_ask_for() {
         let at = listen(&fabric, &mut tasks).await;
         let mut settled = Vec::new();
         for number in 0..COUNT {
-            let message = envelope("out", "eu.new", &number.to_string());
-            settled.push(probe.push(message).await.unwrap());
+            let message = envelope("eu.new", &number.to_string());
+            settled.push(probe.push(message));
         }
         let lines = client.run("receive", at, "out", COUNT).await;
         let expected: Vec<_> = (0..COUNT)

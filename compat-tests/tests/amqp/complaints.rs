@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use weida_amqp::amqp091::{BrokerState, Secret};
-use weida_bridge::{MemoryFabric, Outcome, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_testkit::{TcpRelay, eventually};
 
 use crate::rabbit::{Client, Rabbit};
@@ -70,10 +70,12 @@ pub(crate) async fn amqp_20_10_a_requeue_concerns_one_delivery(rabbit: &Rabbit, 
         Vec::new(),
     )
     .await;
-    for number in (0..10).chain([5]) {
-        let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
-        assert_eq!(arrived.payload, number.to_string());
+    let mut arrived = Vec::new();
+    for _ in 0..11 {
+        arrived.push(timeout(PATIENCE, probe.next()).await.unwrap().payload);
     }
+    arrived.sort();
+    assert_eq!(arrived.concat(), b"01234556789");
     assert!(eventually(|| world.metrics.prefetch_used.get() == 0, PATIENCE).await);
     world.stop().await;
     assert!(client.is_settled("back").await);
@@ -104,8 +106,8 @@ pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabb
         vec![source("open"), source(queue)],
         vec![sink("gone")],
     );
-    for (route, words) in [(queue, "denied access"), ("gone", "does not exist")] {
-        let says = || matches!(world.fabric.reach_of(route), Some(Reach::Broken(why)) if why.contains(words));
+    for (route, words) in [(queue, "ACCESS_REFUSED"), ("gone", "no exchange 'gone'")] {
+        let says = || matches!(world.fabric.state_of(route), Some(ConnectionState::Failed(why)) if why.contains(words));
         assert!(eventually(says, PATIENCE).await, "{route}");
     }
     world.here("open").await;

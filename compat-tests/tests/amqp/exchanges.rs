@@ -1,14 +1,17 @@
 //! From weida into exchanges: what the broker's word is worth, and what it refuses.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lapin::BasicProperties;
+use lapin::message::Delivery;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::{Declared, ExchangeSink, Queue, Topology};
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::memory::EgressProbe;
-use weida_bridge::{MemoryFabric, Outcome, Reach, Refusal, RouteId, Template};
+use weida_bridge::{ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Refusal, Template};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
@@ -23,6 +26,7 @@ async fn exchanges() {
     amqp_a15_headers_of_every_type_cross_both_ways(&rabbit, &client).await;
     amqp_20_02_a_missing_exchange_breaks_its_route_alone(&rabbit, &client).await;
     amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(&rabbit, &client).await;
+    denied_routing_keys_hold_up_no_other_message(&rabbit, &client).await;
     // These only need some broker.
     queues::amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(&rabbit, &client).await;
     queues::amqp_a17_a_stop_finishes_what_it_can_and_loses_nothing(&rabbit, &client).await;
@@ -38,8 +42,8 @@ fn into_queue(queue: &str) -> ExchangeSink {
     sink
 }
 
-async fn push(probe: &EgressProbe, route: &str, topic: &str, text: &str) -> Outcome {
-    let settled = probe.push(envelope(route, topic, text)).await.unwrap();
+async fn push(probe: &EgressProbe, topic: &str, text: &str) -> Outcome {
+    let settled = probe.push(envelope(topic, text));
     timeout(PATIENCE, settled).await.unwrap()
 }
 
@@ -56,30 +60,29 @@ async fn amqp_a06_every_refusal_is_told_apart(rabbit: &Rabbit, client: &Client) 
     let narrow = fabric.add_egress("a06-small", 8);
     let sinks = vec![sink("a06"), into_queue("a06-small")];
     let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), sinks).await;
-    assert_eq!(push(&wide, "a06", "eu.new", "1").await, Outcome::Accepted);
-    let unbound = push(&wide, "a06", "us.new", "2").await;
-    assert_eq!(unbound, Outcome::Refused(Refusal::UnknownEndpoint));
+    assert_eq!(push(&wide, "eu.new", "1").await, Outcome::Accepted);
+    let unbound = push(&wide, "us.new", "2").await;
+    assert_eq!(unbound, Outcome::Dropped(DropCause::NoSubscriber));
     assert_eq!(world.metrics.unroutable.get(), 1);
     // Many at once: each hears its own end, and not that of its neighbour. [amqp 20.3]
     let mut waiting = Vec::new();
     for number in 0..300 {
         let region = if number % 3 == 0 { "us" } else { "eu" };
-        let message = envelope("a06", &format!("{region}.{number}"), "x");
-        waiting.push((region, wide.push(message).await.unwrap()));
+        let message = envelope(&format!("{region}.{number}"), "x");
+        waiting.push((region, wide.push(message)));
     }
     for (region, settled) in waiting {
         let taken = timeout(PATIENCE, settled).await.unwrap() == Outcome::Accepted;
         assert_eq!(taken, region == "eu");
     }
     let long = "x".repeat(figure(140 << 20, (1 << 20) + 1));
-    let long = push(&wide, "a06", "eu.new", &long).await;
+    let long = push(&wide, "eu.new", &long).await;
     assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
-    let first = push(&narrow, "a06-small", "a", "1").await;
+    let first = push(&narrow, "a", "1").await;
     assert_eq!(first, Outcome::Accepted);
-    let full = push(&narrow, "a06-small", "a", "2").await;
-    let is_full = matches!(full, Outcome::Refused(Refusal::LimitExceeded(_)));
-    assert!(is_full, "{full:?}");
-    let after = push(&wide, "a06", "eu.old", "3").await;
+    let full = push(&narrow, "a", "2").await;
+    assert_eq!(full, Outcome::Unavailable);
+    let after = push(&wide, "eu.old", "3").await;
     assert_eq!(after, Outcome::Accepted, "the other route is untouched");
     world.stop().await;
     let taken = client.take("a06").await;
@@ -133,9 +136,8 @@ async fn amqp_a15_headers_of_every_type_cross_both_ways(rabbit: &Rabbit, client:
         .with_message_id("id-1".into())
         .with_headers(headers);
     client.put_with("a15", b"{}", sent.clone()).await;
-    let mut arrived = timeout(PATIENCE, arriving.next()).await.unwrap();
-    arrived.route = RouteId::new("a15-out");
-    let settled = leaving.push(arrived).await.unwrap();
+    let arrived = timeout(PATIENCE, arriving.next()).await.unwrap();
+    let settled = leaving.push(arrived);
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
     let taken = client.take("a15-out").await;
     assert_eq!(taken.properties, sent);
@@ -151,13 +153,58 @@ async fn amqp_20_02_a_missing_exchange_breaks_its_route_alone(rabbit: &Rabbit, c
     let sinks = vec![sink("here"), sink("nowhere")];
     let world = World::begin(broker(&rabbit.url()), fabric, Vec::new(), sinks);
     world.here("here").await;
-    let broken = || matches!(world.fabric.reach_of("nowhere"), Some(Reach::Broken(_)));
+    let broken = || {
+        matches!(
+            world.fabric.state_of("nowhere"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
     assert!(eventually(broken, Duration::from_secs(5)).await);
-    assert_eq!(push(&good, "here", "a", "1").await, Outcome::Accepted);
+    assert_eq!(push(&good, "a", "1").await, Outcome::Accepted);
     client.exchange("nowhere", "#").await;
     world.here("nowhere").await;
-    assert_eq!(push(&late, "nowhere", "a", "1").await, Outcome::Accepted);
+    assert_eq!(push(&late, "a", "1").await, Outcome::Accepted);
     world.stop().await;
+}
+
+async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &Client) {
+    client.exchange("deny", "#").await;
+    rabbit
+        .ctl(&["set_topic_permissions", "guest", "deny", "^ok", ".*"])
+        .await;
+    let fabric = MemoryFabric::new();
+    fabric.add_route("deny", RouteSettings::default());
+    fabric.keep_letters();
+    let mut source = fabric.source(&"deny".into()).unwrap();
+    let world = World::start(
+        broker(&rabbit.url()),
+        fabric,
+        Vec::new(),
+        vec![sink("deny")],
+    )
+    .await;
+    for number in 0..200 {
+        let key = if number % 10 == 5 {
+            format!("no.{number}")
+        } else {
+            "ok".to_owned()
+        };
+        source.push(Some(number), envelope(&key, &number.to_string()));
+    }
+    while source.outstanding() > 0 {
+        timeout(PATIENCE, source.acks(&mut Vec::new()))
+            .await
+            .unwrap();
+    }
+    let causes = world.fabric.buried().into_iter().map(|(_, cause)| cause);
+    assert_eq!(causes.collect::<Vec<_>>(), [DropCause::NotAuthorized; 20]);
+    world.stop().await;
+    let allowed: Vec<_> = (0..200).filter(|number| number % 10 != 5).collect();
+    assert!(
+        client.ready("deny").await <= 185,
+        "only the first five can come twice"
+    );
+    assert_eq!(client.first_copies("deny").await, allowed);
 }
 
 /// Only of a durable queue that we declared do we know what a confirmation means. [amqp 5.2]
@@ -172,8 +219,24 @@ async fn amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(rabbit: &Rabbit, clien
     });
     let sinks = vec![declared, into_queue("theirs")];
     let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), sinks).await;
-    assert_eq!(push(&ours, "ours", "a", "1").await, Outcome::Stored);
-    assert_eq!(push(&theirs, "theirs", "a", "1").await, Outcome::Accepted);
+    assert_eq!(push(&ours, "a", "1").await, Outcome::Stored);
+    assert_eq!(push(&theirs, "a", "1").await, Outcome::Accepted);
     world.stop().await;
     assert_eq!(client.ready("ours").await, 1);
+}
+
+impl Client {
+    /// Empties a queue of numbers, and returns them in the order of their first copies.
+    pub(crate) async fn first_copies(&self, queue: &str) -> Vec<usize> {
+        let messages = self
+            .take_many(queue, self.ready(queue).await as usize)
+            .await;
+        let number = |message: Delivery| String::from_utf8(message.data).unwrap().parse().unwrap();
+        let mut seen = BTreeSet::new();
+        messages
+            .into_iter()
+            .map(number)
+            .filter(|number| seen.insert(*number))
+            .collect()
+    }
 }

@@ -13,8 +13,10 @@ use weida_amqp::amqp10::client::{
     Broker, Connector, ConnectorConfig, Mechanism, NodeSink, NodeSource,
 };
 use weida_amqp::amqp091::{BrokerMetrics, Secret};
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
-    AckOn, DeliveryClass, MemoryFabric, Outcome, Pattern, Reach, Refusal, Reply, RouteId,
+    AckOn, ConnectionState, DeliveryClass, DropCause, Fabric, MemoryFabric, Outcome, Pattern,
+    Refusal, Reply, RouteId,
 };
 use weida_testkit::{FreePort, Process, Ready, eventually};
 
@@ -79,11 +81,11 @@ impl Nodes {
     }
 
     async fn here(&self, route: &str) {
-        let here = || self.fabric.reach_of(route) == Some(Reach::Here);
+        let here = || self.fabric.state_of(route) == Some(ConnectionState::Connected);
         assert!(
             eventually(here, PATIENCE).await,
             "{route}: {:?}, {:?}, {:?}",
-            self.fabric.reach_of(route),
+            self.fabric.state_of(route),
             self.metrics.problem(&RouteId::new(route)),
             self.metrics.status()
         );
@@ -106,8 +108,8 @@ async fn crosses(broker: Broker, to: &str, from: &str, count: usize) {
     let sends = async {
         let mut settled = Vec::new();
         for number in 0..count {
-            let message = envelope("out", "eu.new", &number.to_string());
-            settled.push(out.push(message).await.unwrap());
+            let message = envelope("eu.new", &number.to_string());
+            settled.push(out.push(message));
         }
         for settled in settled {
             assert_eq!(settled.await, Outcome::Accepted);
@@ -145,11 +147,13 @@ async fn refuses(rabbit: &Rabbit, missing: &str, there: &str) {
     assert!(eventually(says, PATIENCE).await, "{:?}", nodes.metrics);
     let attach_timeout = hub("amqp://localhost").attach_timeout;
     assert!(begun.elapsed() < attach_timeout);
-    let reach = nodes.fabric.reach_of("missing");
-    assert_eq!(
-        reach,
-        Some(Reach::Broken("the address does not exist on the broker"))
-    );
+    let failed = || {
+        matches!(
+            nodes.fabric.state_of("missing"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
+    assert!(eventually(failed, PATIENCE).await);
     nodes.here("there").await;
     nodes.stop().await;
 }
@@ -183,6 +187,8 @@ async fn amqp_b01_amqp_b02_amqp_b04_with_rabbitmq_4() {
     amqp_b02_a_missing_queue_is_a_fault_with_a_reason(&rabbit, &client).await;
     amqp_b04_each_outcome_of_the_broker_is_told(&rabbit, &client).await;
     amqp_7_questions_cross_the_broker_both_ways(&rabbit, &client).await;
+    paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
+    denied_routing_keys_do_not_hold_up_the_others(&rabbit, &client).await;
     client.close().await;
     // It needs as long again to come back.
     if std::env::var_os("WEIDA_LONG").is_some() {
@@ -214,27 +220,97 @@ async fn amqp_b04_each_outcome_of_the_broker_is_told(rabbit: &Rabbit, client: &C
     let fabric = MemoryFabric::new();
     let events = fabric.add_egress("events", 16);
     let full = fabric.add_egress("full", 16);
-    let routed = NodeSink {
-        max_attempts: 2,
-        ..sink("events", "/exchanges/b04/{subject}")
-    };
-    let sinks = vec![routed, sink("full", "/queues/b04-full")];
+    let missing = fabric.add_egress("missing", 16);
+    let sinks = vec![
+        sink("events", "/exchanges/b04/{subject}"),
+        sink("full", "/queues/b04-full"),
+        sink("missing", "/exchanges/nowhere/{subject}"),
+    ];
     let nodes = Nodes::start(guest(&rabbit.url()), fabric, vec![], sinks);
     let of = async |settled| timeout(PATIENCE, settled).await.unwrap();
-    let settled = events.push(envelope("events", "eu.new", "1")).await;
-    assert_eq!(of(settled.unwrap()).await, Outcome::Accepted);
+    let settled = events.push(envelope("eu.new", "1"));
+    assert_eq!(of(settled).await, Outcome::Accepted);
     let taken = client.take("b04").await;
     assert_eq!(
         (&*taken.data, taken.routing_key.as_str()),
         (&b"1"[..], "eu.new")
     );
     // No queue is bound for it.
-    let settled = events.push(envelope("events", "us.new", "2")).await;
+    let settled = events.push(envelope("us.new", "2"));
     let nobody = Outcome::Refused(Refusal::UnknownEndpoint);
-    assert_eq!(of(settled.unwrap()).await, nobody);
-    let settled = full.push(envelope("full", "a", "3")).await;
-    let refused = of(settled.unwrap()).await;
-    assert!(matches!(refused, Outcome::Refused(_)), "{refused:?}");
+    assert_eq!(of(settled).await, nobody);
+    let settled = full.push(envelope("a", "3"));
+    assert_eq!(of(settled).await, Outcome::Unavailable);
+    let settled = missing.push(envelope("a", "4"));
+    assert_eq!(of(settled).await, Outcome::Unavailable);
+    nodes.stop().await;
+}
+
+async fn paused_single_active_consumer_hands_over_in_order(rabbit: &Rabbit, client: &Client) {
+    use lapin::types::{AMQPValue, FieldTable};
+    for kind in ["classic", "quorum"] {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        client.queue_with(kind, arguments).await;
+        client.put_numbers(kind, 300).await;
+        let start = |fabric| {
+            let sources = vec![source("in", &format!("/queues/{kind}"))];
+            Nodes::start(guest(&rabbit.url()), fabric, sources, vec![])
+        };
+        let (first, second) = (MemoryFabric::new(), MemoryFabric::new());
+        let stalled = first.add_ingress("in", Outcome::Receipt);
+        stalled.stall();
+        let first = start(first);
+        assert!(eventually(|| first.metrics.prefetch_used.get() == 128, PATIENCE).await);
+        let arrived = second.add_ingress("in", Outcome::Receipt);
+        let second = start(second);
+        second.here("in").await;
+        stalled.pause(true);
+        for number in 0..300 {
+            let envelope = timeout(PATIENCE, arrived.next()).await.expect(kind);
+            assert_eq!(envelope.payload, number.to_string(), "{kind}");
+        }
+        first.stop().await;
+        second.stop().await;
+    }
+}
+
+async fn denied_routing_keys_do_not_hold_up_the_others(rabbit: &Rabbit, client: &Client) {
+    client.exchange("denied", "#").await;
+    rabbit
+        .ctl(&["set_topic_permissions", "guest", "denied", "^ok", ".*"])
+        .await;
+    let fabric = MemoryFabric::new();
+    fabric.add_route("out", RouteSettings::default());
+    fabric.keep_letters();
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for number in 0..200 {
+        let topic = if number % 10 == 5 {
+            format!("no.{number}")
+        } else {
+            "ok".to_owned()
+        };
+        source.push(Some(number), envelope(&topic, &number.to_string()));
+    }
+    let sinks = vec![sink("out", "/exchanges/denied/{subject}")];
+    let nodes = Nodes::start(guest(&rabbit.url()), fabric, vec![], sinks);
+    let finished = async {
+        while source.outstanding() > 0 {
+            source.acks(&mut Vec::new()).await;
+        }
+    };
+    timeout(PATIENCE, finished).await.unwrap();
+    let letters = nodes.fabric.buried();
+    assert!(
+        letters
+            .iter()
+            .all(|(_, cause)| *cause == DropCause::NotAuthorized)
+    );
+    assert_eq!(
+        (letters.len(), nodes.fabric.counters("out").delivered),
+        (20, 180)
+    );
     nodes.stop().await;
 }
 
@@ -256,8 +332,8 @@ async fn amqp_7_questions_cross_the_broker_both_ways(rabbit: &Rabbit, client: &C
     let until = Instant::now() + PATIENCE;
     let mut asked = Vec::new();
     for _ in 0..100 {
-        let question = envelope("asks", "price", "?");
-        asked.push(asks.request(question, until).await.unwrap());
+        let question = envelope("price", "?");
+        asked.push(asks.request(question, until));
     }
     for asked in asked {
         let Outcome::Reply(reply) = timeout(PATIENCE, asked).await.unwrap() else {
@@ -275,28 +351,21 @@ async fn amqp_b03_nothing_is_lost_with_the_broker(rabbit: &mut Rabbit) {
     client.queue("b03").await;
     client.close().await;
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 64);
+    fabric.add_route("out", RouteSettings::default());
+    let mut out = fabric.source(&"out".into()).unwrap();
     let arrived = fabric.add_ingress("in", Outcome::Receipt);
     let (from, to) = (source("in", "/queues/b03"), sink("out", "/queues/b03"));
     let nodes = Nodes::start(guest(&rabbit.url()), fabric, vec![from], vec![to]);
-    let mut settled = JoinSet::new();
-    let mut send = async |numbers: std::ops::Range<usize>| {
-        for number in numbers {
-            let message = envelope("out", "a", &number.to_string());
-            let sent = out.push(message).await.unwrap();
-            settled.spawn(async move { assert_eq!(sent.await, Outcome::Accepted) });
-        }
-    };
-    send(0..COUNT / 2).await;
-    let sends = send(COUNT / 2..COUNT);
-    tokio::join!(sends, rabbit.crash_and_return());
+    for number in 0..COUNT {
+        out.push(None, envelope("a", &number.to_string()));
+    }
+    out.acks(&mut Vec::new()).await;
+    assert!(eventually(|| arrived.seen() > 0, PATIENCE).await);
+    rabbit.crash_and_return().await;
     let mut seen = BTreeSet::new();
     while seen.len() < COUNT {
         let envelope = timeout(PATIENCE, arrived.next()).await;
         seen.insert(envelope.expect("every message").payload);
-    }
-    while let Some(ended) = timeout(PATIENCE, settled.join_next()).await.unwrap() {
-        ended.unwrap();
     }
     nodes.stop().await;
 }
@@ -353,8 +422,8 @@ async fn amqp_b15_nodes_of_rhea_and_proton_are_brokers_too() {
         let says = || nodes.metrics.problem(&missing).is_some();
         assert!(eventually(says, PATIENCE).await, "{script}");
         let until = Instant::now() + PATIENCE;
-        let asked = asks.request(envelope("asks", "price", "?"), until).await;
-        let answer = timeout(PATIENCE, asked.unwrap()).await.unwrap();
+        let asked = asks.request(envelope("price", "?"), until);
+        let answer = timeout(PATIENCE, asked).await.unwrap();
         assert!(matches!(answer, Outcome::Reply(_)), "{script}: {answer:?}");
         nodes.stop().await;
     }
@@ -371,7 +440,7 @@ async fn amqp_4_a_route_without_acknowledgement_sends_settled() {
     sink.route.delivery = DeliveryClass::AtMostOnce;
     sink.route.ack_on = AckOn::Sent;
     let nodes = Nodes::start(hub(&url), fabric, vec![source("in", "loose")], vec![sink]);
-    let sent = out.push(envelope("out", "a", "1")).await.unwrap();
+    let sent = out.push(envelope("a", "1"));
     let fanned = Outcome::Fanned {
         copies: 1,
         dropped: 0,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weida_amqp::amqp091::{BrokerState, Ended};
-use weida_bridge::{MemoryFabric, Outcome, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
@@ -38,7 +38,12 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     assert!(eventually(|| probe.held() == 100, PATIENCE).await);
     relay.set_deaf(true);
     let begun = Instant::now();
-    let away = || matches!(world.fabric.reach_of("a04"), Some(Reach::Away(_)));
+    let away = || {
+        matches!(
+            world.fabric.state_of("a04"),
+            Some(ConnectionState::Reconnecting(_))
+        )
+    };
     assert!(eventually(away, PATIENCE).await);
     let noticed = begun.elapsed();
     assert!(noticed < Duration::from_secs(figure(22, 6)), "{noticed:?}");
@@ -74,17 +79,25 @@ async fn amqp_a13_a_broker_without_memory_pauses_sinks_alone(rabbit: &Rabbit, cl
         .ctl(&["set_vm_memory_high_watermark", "0.0001"])
         .await;
     // A connection is told when it next publishes.
-    let first = leaving.push(envelope("a13", "a", "0")).await.unwrap();
+    let first = leaving.push(envelope("a", "0"));
     let blocked = || world.metrics.status().state == BrokerState::Blocked;
     assert!(eventually(blocked, PATIENCE).await);
-    let away = || matches!(world.fabric.reach_of("a13"), Some(Reach::Away(_)));
+    let away = || {
+        matches!(
+            world.fabric.state_of("a13"),
+            Some(ConnectionState::Reconnecting(_))
+        )
+    };
     assert!(eventually(away, PATIENCE).await);
-    let second = leaving.push(envelope("a13", "a", "1")).await.unwrap();
+    let second = leaving.push(envelope("a", "1"));
     // The queue is read on: its acknowledgements go over a connection that publishes nothing.
     arriving.resume();
     let read = || arriving.seen() == 10 && world.metrics.prefetch_used.get() == 0;
     assert!(eventually(read, PATIENCE).await);
-    assert_eq!(world.fabric.reach_of("a13-in"), Some(Reach::Here));
+    assert_eq!(
+        world.fabric.state_of("a13-in"),
+        Some(ConnectionState::Connected)
+    );
     sleep(Duration::from_secs(figure(20, 0))).await;
     rabbit.ctl(&["set_vm_memory_high_watermark", "0.4"]).await;
     for settled in [first, second] {
@@ -113,8 +126,8 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
     let world = World::start(broker(&rabbit.url()), fabric, sources, sinks).await;
     let mut settling = Vec::new();
     for number in 0..COUNT / 2 {
-        let message = envelope("a05", "a", &number.to_string());
-        settling.push(leaving.push(message).await.unwrap());
+        let message = envelope("a", &number.to_string());
+        settling.push(leaving.push(message));
     }
     arriving.release(COUNT / 2);
     assert!(eventually(|| arriving.seen() > 1000, PATIENCE).await);
@@ -123,8 +136,8 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
     let mut late = JoinSet::new();
     late.spawn(async move {
         for number in COUNT / 2..COUNT {
-            let message = envelope("a05", "a", &number.to_string());
-            settling.push(leaving.push(message).await.unwrap());
+            let message = envelope("a", &number.to_string());
+            settling.push(leaving.push(message));
         }
         let mut outcomes = Vec::new();
         for settled in settling {

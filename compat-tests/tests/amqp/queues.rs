@@ -6,26 +6,26 @@ use std::time::Duration;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp091::{DeadLetter, Declared, Queue, Topology};
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Reach, Refusal, RouteId};
-use weida_testkit::eventually;
+use weida_amqp::amqp091::{Declared, Queue, Topology};
+use weida_bridge::engine::{DeadLetterTarget, Rate, RouteSettings};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Refusal, RouteId};
+use weida_testkit::{eventually, eventually_some};
 
 use crate::nodes::amqp_b01_rabbitmq_3_is_a_broker_too;
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::{ODD, Relay};
-use crate::world::{DRAIN, PATIENCE, World, broker, figure, source};
+use crate::world::{DRAIN, PATIENCE, World, broker, figure, sink, source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queues() {
     let rabbit = Rabbit::start_with_plugin().await;
     let client = rabbit.client().await;
     amqp_a01_every_message_arrives_and_the_queue_is_empty(&rabbit, &client).await;
-    amqp_a08_poison_is_dead_lettered_after_its_attempts(&rabbit, &client).await;
-    amqp_a09_a_quorum_queue_ends_messages_by_its_own_limit(&rabbit, &client).await;
+    rejected_and_expired_messages_reach_the_dead_letter_exchange(&rabbit, &client).await;
+    pause_stays_within_the_delivery_limit_of_a_quorum_queue(&rabbit, &client).await;
     amqp_a10_a_queue_that_goes_and_comes_back_is_read_again(&rabbit, &client).await;
     amqp_a11_a_mismatch_stops_the_route_with_both_values(&rabbit, &client).await;
-    amqp_n1_what_goes_back_loses_its_place(&rabbit, &client).await;
-    amqp_a16_an_ordered_route_keeps_the_order(&rabbit, &client).await;
+    next_single_active_consumer_continues_in_order(&rabbit, &client).await;
     amqp_17_a_key_that_is_no_text_disturbs_nobody(&rabbit, &client).await;
     amqp_b01_rabbitmq_3_is_a_broker_too(&rabbit, &client).await;
     client.close().await;
@@ -89,55 +89,69 @@ pub(crate) async fn amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(
     world.stop().await;
 }
 
-async fn amqp_a08_poison_is_dead_lettered_after_its_attempts(rabbit: &Rabbit, client: &Client) {
-    client.queue("a08").await;
+async fn rejected_and_expired_messages_reach_the_dead_letter_exchange(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
     client.exchange("a08-dead", "#").await;
+    client
+        .queue_with(
+            "a08",
+            arguments([("x-dead-letter-exchange", text("a08-dead"))]),
+        )
+        .await;
     let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("a08", Outcome::Indeterminate);
-    let mut poisoned = source("a08");
-    poisoned.max_attempts = 3;
-    poisoned.dead_letter = DeadLetter::Exchange {
-        exchange: "a08-dead".into(),
-        routing_key: "orders.dead".into(),
-    };
-    let world = World::start(broker(&rabbit.url()), fabric, vec![poisoned], Vec::new()).await;
-    client.put("a08", "bad").await;
-    let letter = client.take("a08-dead").await;
-    assert_eq!((&*letter.data, probe.seen()), (&b"bad"[..], 3));
-    let headers = letter.properties.headers().clone().unwrap();
-    let text = |name: &str| match headers.inner().get(name) {
-        Some(AMQPValue::LongString(text)) => text.to_string(),
-        other => panic!("{name}: {other:?}"),
-    };
-    assert_eq!(
-        text("x-weida-reason"),
-        DropCause::AttemptsExhausted.as_str()
-    );
-    assert_eq!(text("x-weida-route"), "a08");
-    let attempts = headers.inner().get("x-weida-attempts");
-    assert_eq!(attempts, Some(&AMQPValue::LongLongInt(3)));
-    // One that is refused for good is not tried again.
-    probe.answer(Outcome::Refused(Refusal::Rejected));
-    client.put("a08", "no").await;
-    assert_eq!(client.take("a08-dead").await.data, b"no");
-    probe.answer(Outcome::Receipt);
-    client.put_numbers("a08", 999).await;
-    assert!(eventually(|| probe.seen() == 4 + 999, PATIENCE).await);
+    fabric.set_dead_letter(DeadLetterTarget::Source);
+    let probe = fabric.add_ingress("a08", Outcome::Receipt);
+    probe
+        .then(Outcome::Refused(Refusal::Rejected))
+        .then(Outcome::Expired);
+    client.put_numbers("a08", 1000).await;
+    let world = World::start(
+        broker(&rabbit.url()),
+        fabric,
+        vec![source("a08")],
+        Vec::new(),
+    )
+    .await;
+    assert_eq!(client.take("a08-dead").await.data, b"0");
+    assert_eq!(client.take("a08-dead").await.data, b"1");
+    assert!(eventually(|| probe.seen() == 1000, PATIENCE).await);
     world.stop().await;
     assert!(client.is_settled("a08").await);
 }
 
-/// [amqp 21 A-9]
-async fn amqp_a09_a_quorum_queue_ends_messages_by_its_own_limit(rabbit: &Rabbit, client: &Client) {
-    client.exchange("a09-dead", "#").await;
-    let mut limited = FieldTable::default();
-    let text = |text: &str| AMQPValue::LongString(text.into());
-    limited.insert("x-queue-type".into(), text("quorum"));
-    limited.insert("x-delivery-limit".into(), AMQPValue::LongInt(3));
-    limited.insert("x-dead-letter-exchange".into(), text("a09-dead"));
-    client.queue_with("a09", limited).await;
+fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+fn arguments<const N: usize>(entries: [(&str, AMQPValue); N]) -> FieldTable {
+    let mut table = FieldTable::default();
+    for (name, value) in entries {
+        table.insert(name.into(), value);
+    }
+    table
+}
+
+/// Waits until `queue` has at least `count` messages that no consumer holds.
+async fn expect_ready(client: &Client, queue: &str, count: u32) {
+    let has_them = || async { (client.ready(queue).await >= count).then_some(()) };
+    assert!(
+        eventually_some(has_them, PATIENCE).await.is_some(),
+        "{queue}"
+    );
+}
+
+async fn pause_stays_within_the_delivery_limit_of_a_quorum_queue(rabbit: &Rabbit, client: &Client) {
+    let limited = [
+        ("x-queue-type", text("quorum")),
+        ("x-delivery-limit", AMQPValue::LongInt(1)),
+    ];
+    client.queue_with("a09", arguments(limited)).await;
+    client.put_numbers("a09", 10).await;
     let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("a09", Outcome::Indeterminate);
+    let probe = fabric.add_ingress("a09", Outcome::Receipt);
+    probe.stall();
     let world = World::start(
         broker(&rabbit.url()),
         fabric,
@@ -145,10 +159,15 @@ async fn amqp_a09_a_quorum_queue_ends_messages_by_its_own_limit(rabbit: &Rabbit,
         Vec::new(),
     )
     .await;
-    client.put("a09", "bad").await;
-    assert_eq!(client.take("a09-dead").await.data, b"bad");
-    assert_eq!(probe.seen(), 4, "the first delivery and three more");
-    assert_eq!(world.metrics.nacked.get(), 4);
+    assert!(eventually(|| world.metrics.prefetch_used.get() == 10, PATIENCE).await);
+    probe.pause(true);
+    expect_ready(client, "a09", 10).await;
+    probe.resume();
+    probe.pause(false);
+    for number in 0..10 {
+        let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
+        assert_eq!(arrived.payload, number.to_string());
+    }
     world.stop().await;
 }
 
@@ -164,7 +183,12 @@ async fn amqp_a10_a_queue_that_goes_and_comes_back_is_read_again(rabbit: &Rabbit
     )
     .await;
     client.delete("a10").await;
-    let gone = || matches!(world.fabric.reach_of("a10"), Some(Reach::Broken(_)));
+    let gone = || {
+        matches!(
+            world.fabric.state_of("a10"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
     assert!(eventually(gone, PATIENCE).await);
     assert_eq!(world.metrics.consumer_cancelled.get(), 1);
     client.queue("a10").await;
@@ -189,7 +213,12 @@ async fn amqp_a11_a_mismatch_stops_the_route_with_both_values(rabbit: &Rabbit, c
         ..Declared::default()
     });
     let world = World::begin(broker(&rabbit.url()), fabric, vec![other], Vec::new());
-    let broken = || matches!(world.fabric.reach_of("a11"), Some(Reach::Broken(_)));
+    let broken = || {
+        matches!(
+            world.fabric.state_of("a11"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
     assert!(eventually(broken, PATIENCE).await);
     let problem = world.metrics.problem(&RouteId::new("a11")).unwrap();
     assert!(
@@ -200,51 +229,31 @@ async fn amqp_a11_a_mismatch_stops_the_route_with_both_values(rabbit: &Rabbit, c
     assert_eq!(client.ready("a11").await, 1, "the queue is as it was");
 }
 
-/// [amqp 14: N1]
-async fn amqp_n1_what_goes_back_loses_its_place(rabbit: &Rabbit, client: &Client) {
-    client.queue("n1").await;
-    client.put_numbers("n1", 2).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("n1", Outcome::Receipt);
-    probe.then(Outcome::Indeterminate);
-    let world = World::start(
-        broker(&rabbit.url()),
-        fabric,
-        vec![source("n1")],
-        Vec::new(),
-    )
+async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client: &Client) {
+    let single = [("x-single-active-consumer", AMQPValue::Boolean(true))];
+    client.queue_with("a16-in", arguments(single)).await;
+    client.exchange("a16", "#").await;
+    let start = |rate| {
+        let settings = RouteSettings {
+            rate,
+            ..RouteSettings::default()
+        };
+        World::shovel(broker(&rabbit.url()), "a16-in", sink("a16"), settings)
+    };
+    let active = start(Some(Rate {
+        per_second: 20,
+        burst: 1,
+    }))
     .await;
-    for number in ["0", "1", "0"] {
-        let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
-        assert_eq!(*arrived.payload, *number.as_bytes());
-    }
-    world.stop().await;
-}
-
-/// [amqp 21 A-16]
-async fn amqp_a16_an_ordered_route_keeps_the_order(rabbit: &Rabbit, client: &Client) {
-    let count = figure(10_000, 2000);
-    client.queue("a16").await;
-    client.put_numbers("a16", count).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("a16", Outcome::Receipt);
-    let back = count / 2;
-    for _ in 0..back {
-        probe.then(Outcome::Receipt);
-    }
-    probe.then(Outcome::Indeterminate);
-    let mut ordered = source("a16");
-    ordered.in_order = true;
-    let world = World::start(broker(&rabbit.url()), fabric, vec![ordered], Vec::new()).await;
-    let mut order = Vec::new();
-    for _ in 0..=count {
-        order.push(timeout(PATIENCE, probe.next()).await.unwrap().payload);
-    }
-    let again = order.iter().rposition(|it| *it == back.to_string());
-    order.remove(again.unwrap());
-    assert!(order.into_iter().eq((0..count).map(|it| it.to_string())));
-    assert_eq!(world.metrics.nacked.get(), 1);
-    world.stop().await;
+    client.put_numbers("a16-in", 400).await;
+    expect_ready(client, "a16", 1).await;
+    let standby = start(None).await;
+    expect_ready(client, "a16", 10).await;
+    active.stop().await;
+    expect_ready(client, "a16", 400).await;
+    standby.stop().await;
+    assert_eq!(client.ready("a16").await, 400, "once each");
+    assert!(client.first_copies("a16").await.into_iter().eq(0..400));
 }
 
 /// [amqp 21 A-17]

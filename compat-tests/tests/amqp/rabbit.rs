@@ -107,6 +107,7 @@ impl Rabbit {
     pub(crate) async fn ctl(&self, args: &[&str]) -> String {
         let mut command = tokio::process::Command::new(self.programs.join("rabbitmqctl"));
         command.args(args);
+        command.env("PATH", format!("{}:/usr/bin:/bin", self.programs.display()));
         for (key, value) in environment(
             self.folder.path(),
             self.port,

@@ -69,16 +69,16 @@ async fn amqp_a12_weida_asks_and_the_right_answer_comes_back(rabbit: &Rabbit, cl
     let asking = fabric.add_egress("ask", 64);
     let mut shared = route("ask", Pattern::Reply);
     shared.topic = Template::parse("{1}", &AMQP).unwrap();
-    let mut ask = ExchangeSink::new(shared, "rabbit", "");
-    ask.filter = "*".into();
+    shared.filter = "*".into();
+    let ask = ExchangeSink::new(shared, "rabbit", "");
     let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), vec![ask]).await;
     let mut tasks = JoinSet::new();
     tasks.spawn(echo(rabbit.client().await, "echo"));
     let deadline = Instant::now() + PATIENCE;
     let mut waiting = Vec::new();
     for number in 0..COUNT {
-        let request = envelope("ask", "echo", &number.to_string());
-        waiting.push(asking.request(request, deadline).await.unwrap());
+        let request = envelope("echo", &number.to_string());
+        waiting.push(asking.request(request, deadline));
     }
     for (number, outcome) in join_all(waiting).await.into_iter().enumerate() {
         let Outcome::Reply(reply) = outcome else {
@@ -88,8 +88,8 @@ async fn amqp_a12_weida_asks_and_the_right_answer_comes_back(rabbit: &Rabbit, cl
     }
     // Nobody reads there: told at once, not after the request's time.
     let begun = Instant::now();
-    let request = envelope("ask", "nobody", "?");
-    let outcome = asking.request(request, deadline).await.unwrap().await;
+    let request = envelope("nobody", "?");
+    let outcome = asking.request(request, deadline).await;
     assert_eq!(outcome, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(begun.elapsed() < Duration::from_millis(figure(100, 2000)));
     world.stop().await;

@@ -58,7 +58,7 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     // The broker compares it with the login, so this proves who we are to it.
     signed.set_user_id = true;
     let world = World::start(external, fabric, Vec::new(), vec![signed]).await;
-    let settled = probe.push(envelope("a14", "a", "1")).await.unwrap();
+    let settled = probe.push(envelope("a", "1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
     world.stop().await;
 

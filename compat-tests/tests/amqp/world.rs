@@ -11,11 +11,11 @@ use weida_amqp::AMQP;
 use weida_amqp::amqp091::{
     Broker, BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource,
 };
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, MemoryFabric, Pattern, Reach, RetainPolicy, Route,
-    RouteId, Template, WEIDA,
+    AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, RouteId,
+    Template, Topic,
 };
-use weida_core::Topic;
 use weida_testkit::eventually;
 
 /// Longest that a step may take.
@@ -43,28 +43,18 @@ pub(crate) fn broker(url: &str) -> Broker {
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
-    let direction = pattern.direction();
     let (delivery, ack_on) = match pattern {
         Pattern::Request | Pattern::Reply => (DeliveryClass::AtMostOnce, AckOn::Reply),
         Pattern::Pull => (DeliveryClass::AtLeastOnce, AckOn::Accepted),
         _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
-    let space = match direction {
-        Direction::Ingress => &WEIDA,
-        Direction::Egress => &AMQP,
-    };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: ack_on == AckOn::Reply,
         delivery,
         ack_on,
-        topic: Template::identity(space),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
+        source_syntax: &AMQP,
         timeout: Some(Duration::from_secs(5)),
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::identity(&AMQP))
     }
 }
 
@@ -78,10 +68,9 @@ pub(crate) fn sink(exchange: &str) -> ExchangeSink {
     ExchangeSink::new(route(exchange, Pattern::Pull), "rabbit", exchange)
 }
 
-pub(crate) fn envelope(route: &str, topic: &str, payload: &str) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
+pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
     let payload = Bytes::copy_from_slice(payload.as_bytes());
-    Envelope::new(RouteId::new(route), topic, payload, Instant::now())
+    Envelope::new(Topic::new(&AMQP, topic), payload, Instant::now())
 }
 
 impl World {
@@ -133,14 +122,28 @@ impl World {
 
     /// Waits until a route runs.
     pub(crate) async fn here(&self, route: &str) {
-        let here = || self.fabric.reach_of(route) == Some(Reach::Here);
+        let here = || self.fabric.state_of(route) == Some(ConnectionState::Connected);
         assert!(
             eventually(here, PATIENCE).await,
             "{route}: {:?}, {:?}, {:?}",
-            self.fabric.reach_of(route),
+            self.fabric.state_of(route),
             self.metrics.problem(&RouteId::new(route)),
             self.metrics.status()
         );
+    }
+
+    /// Moves `queue` to `sink`'s exchange over a route that is named like the sink.
+    pub(crate) async fn shovel(
+        broker: Broker,
+        queue: &str,
+        sink: ExchangeSink,
+        settings: RouteSettings,
+    ) -> Self {
+        let fabric = MemoryFabric::new();
+        fabric.add_route(sink.route.id.as_str(), settings);
+        fabric.keep_letters();
+        let source = QueueSource::new(sink.route.clone(), "rabbit", queue);
+        Self::start(broker, fabric, vec![source], vec![sink]).await
     }
 
     pub(crate) async fn stop(mut self) {

@@ -1,10 +1,10 @@
 //! Messages from the broker to weida and back, in both versions and at every QoS.
 
 use tokio::time::timeout;
-use weida_bridge::{MemoryFabric, Outcome};
+use weida_bridge::{MemoryFabric, Outcome, Refusal};
 use weida_mqtt::client::VersionChoice;
 use weida_mqtt::codec::Version;
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::{FreePort, Process, Ready, bin};
 
 use crate::rumqttd;
 use crate::world::{
@@ -31,12 +31,11 @@ async fn both_ways(port: u16, version: VersionChoice, speaks: Version) {
         let topic = format!("in/{name}/v1.0/é");
         publish(port, speaks, &topic, "21.5 °C", qos).await;
         let envelope_in = timeout(PATIENCE, read.next()).await.unwrap();
-        assert_eq!(envelope_in.topic.as_str(), format!("in.{name}.v1%2E0.é"));
+        assert_eq!(envelope_in.topic.as_str(), topic);
         assert_eq!(envelope_in.payload, "21.5 °C".as_bytes());
 
-        let route = format!("to-{name}");
-        let message = envelope(&route, &format!("out.{name}"), "on");
-        let settled = write.push(message).await.unwrap();
+        let message = envelope(&format!("out.{name}"), "on");
+        let settled = write.push(message);
         let outcome = timeout(PATIENCE, settled).await.unwrap();
         let expected = match qos {
             0 => Outcome::Fanned {
@@ -110,7 +109,7 @@ async fn mqtt_13_a_second_gateway_both_ways() {
     both_ways(port, VersionChoice::Auto, Version::V5).await;
 }
 
-/// In and out on the same topics: one copy per side, for what weida sends and for what the broker's clients send.
+/// In and out on the same topics, with No Local: one copy per side, for what weida sends and for what the broker's clients send.
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_18_42_mqtt_13_11_the_same_topics_both_ways_do_not_loop() {
     let mosquitto = Mosquitto::start().await;
@@ -118,8 +117,10 @@ async fn mqtt_18_42_mqtt_13_11_the_same_topics_both_ways_do_not_loop() {
     let fabric = MemoryFabric::new();
     let read = fabric.add_ingress("in", Outcome::Receipt);
     let write = fabric.add_egress("out", 8);
+    let mut ours = broker(&url, VersionChoice::V5);
+    ours.no_local = true;
     let world = World::start(
-        broker(&url, VersionChoice::V5),
+        ours,
         fabric,
         vec![source("in", "a/#", 1)],
         vec![sink("out", 1)],
@@ -127,8 +128,8 @@ async fn mqtt_18_42_mqtt_13_11_the_same_topics_both_ways_do_not_loop() {
     .await;
     let seen = mosquitto.subscriber("a/#").await;
     for n in 0..5 {
-        let message = envelope("out", "a.b", &format!("ours-{n}"));
-        let settled = write.push(message).await.unwrap();
+        let message = envelope("a.b", &format!("ours-{n}"));
+        let settled = write.push(message);
         assert_eq!(settled.await, Outcome::Receipt);
     }
     // In order behind ours: when it is here, none of ours can still come.
@@ -143,27 +144,43 @@ async fn mqtt_18_42_mqtt_13_11_the_same_topics_both_ways_do_not_loop() {
     world.stop().await;
 }
 
-/// The same in 3.1.1, which has neither No Local nor a mark: the echo window knows our messages by what they are.
+/// A route reads what another wrote, with the loop marks that decide whether it is an echo.
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_11_the_echo_window_ends_the_loop_in_3_1_1() {
-    let mosquitto = Mosquitto::start().await;
-    let url = format!("mqtt://127.0.0.1:{}", mosquitto.port);
-    let fabric = MemoryFabric::new();
-    let read = fabric.add_ingress("in", Outcome::Receipt);
-    let write = fabric.add_egress("out", 8);
-    let mut ours = broker(&url, VersionChoice::V311);
-    ours.echo_window = true;
-    let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
-    let world = World::start(ours, fabric, sources, sinks).await;
-    for n in 0..5 {
-        let message = envelope("out", "a.b", &format!("ours-{n}"));
-        let settled = write.push(message).await.unwrap();
-        assert_eq!(settled.await, Outcome::Receipt);
+async fn mqtt_13_11_our_own_messages_come_back_with_their_marks() {
+    for version in [VersionChoice::V5, VersionChoice::V311] {
+        let mosquitto = Mosquitto::start().await;
+        let url = format!("mqtt://127.0.0.1:{}", mosquitto.port);
+        let fabric = MemoryFabric::new();
+        let read = fabric.add_ingress("in", Outcome::Receipt);
+        let write = fabric.add_egress("out", 8);
+        let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
+        let world = World::start(broker(&url, version), fabric, sources, sinks).await;
+        let mut message = envelope("a.b", "same");
+        message.via.push([7; 8]).unwrap();
+        assert_eq!(write.push(message).await, Outcome::Receipt);
+        mosquitto.publish("a/b", "same", 1).await;
+        for marks in [1, 0] {
+            let message = timeout(PATIENCE, read.next()).await.unwrap();
+            assert_eq!(message.via.len(), marks, "{version:?}");
+        }
+        world.stop().await;
     }
-    mosquitto.publish("a/b", "theirs", 1).await;
-    let first = timeout(PATIENCE, read.next()).await.unwrap();
-    assert_eq!(first.payload, "theirs");
-    assert_eq!((read.seen(), world.metrics.echoes.get()), (1, 5));
+}
+
+/// Mosquitto refuses it with a reason code that the standard does not list for PUBACK.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_above_mosquittos_size_limit_is_rejected_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let port = FreePort::take().unwrap().release().unwrap().port();
+    let _mosquitto = Mosquitto::start_in(folder.path(), port, "message_size_limit 4").await;
+    let fabric = MemoryFabric::new();
+    let write = fabric.add_egress("out", 8);
+    let ours = broker(&format!("mqtt://127.0.0.1:{port}"), VersionChoice::V5);
+    let world = World::start(ours, fabric, Vec::new(), vec![sink("out", 1)]).await;
+    let outcome = write.push(envelope("a", "too large")).await;
+    assert_eq!(outcome, Outcome::Refused(Refusal::TooLarge));
+    assert_eq!(write.push(envelope("a", "fits")).await, Outcome::Receipt);
+    assert_eq!(world.metrics.connects.get(), 1);
     world.stop().await;
 }
 

@@ -7,7 +7,7 @@ use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::client::{BrokerState, VersionChoice};
 use weida_testkit::{FreePort, eventually};
 
-use crate::world::{Mosquitto, PATIENCE, World, broker, envelope, sink, source};
+use crate::world::{CONNECTED, Mosquitto, PATIENCE, World, broker, envelope, sink, source};
 
 /// What the broker's clients publish while we are away waits in our session there.
 #[tokio::test(flavor = "multi_thread")]
@@ -48,10 +48,12 @@ async fn mqtt_13_7_mosquitto_restarts_with_an_empty_store() {
     let world = World::start(ours, fabric, sources, vec![sink("out", 2)]).await;
     let mut mosquitto = mosquitto;
     mosquitto.process.kill().unwrap();
+    let gone = || world.fabric.state_of("out") != CONNECTED;
+    assert!(eventually(gone, PATIENCE).await);
     let mut settled = Vec::new();
     for n in 0..20 {
-        let message = envelope("out", "out.a", &format!("n{n}"));
-        settled.push(write.push(message).await.unwrap());
+        let message = envelope("out.a", &format!("n{n}"));
+        settled.push(write.push(message));
     }
     let empty = tempfile::tempdir().unwrap().keep();
     let mosquitto = Mosquitto::start_in(&empty, port, "").await;
@@ -59,7 +61,7 @@ async fn mqtt_13_7_mosquitto_restarts_with_an_empty_store() {
         let outcome = timeout(PATIENCE, settled).await.unwrap();
         assert_eq!(outcome, Outcome::Receipt);
     }
-    let back = || world.fabric.reach_of("in") == Some(weida_bridge::Reach::Here);
+    let back = || world.fabric.state_of("in") == CONNECTED;
     assert!(eventually(back, PATIENCE).await);
     mosquitto.publish("in/a", "again", 1).await;
     let envelope = timeout(PATIENCE, read.next()).await.unwrap();
@@ -90,7 +92,7 @@ async fn mqtt_13_14_a_frozen_mosquitto_is_found_again() {
         .process
         .signal(weida_testkit::Signal::Cont)
         .unwrap();
-    let back = || world.fabric.reach_of("in") == Some(weida_bridge::Reach::Here);
+    let back = || world.fabric.state_of("in") == CONNECTED;
     assert!(eventually(back, PATIENCE).await);
     mosquitto.publish("a", "again", 1).await;
     assert_eq!(
@@ -115,8 +117,8 @@ async fn scenario_16_mqtt_18_38_mosquitto_with_a_receive_maximum_of_one() {
     assert_eq!(window.next().unwrap().value, 1);
     let mut settled = Vec::new();
     for n in 0..200 {
-        let message = envelope("out", "a", &n.to_string());
-        settled.push(write.push(message).await.unwrap());
+        let message = envelope("a", &n.to_string());
+        settled.push(write.push(message));
     }
     for settled in settled {
         let outcome = timeout(PATIENCE, settled).await.unwrap();

@@ -44,7 +44,7 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
     let mut ours = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
     ours.tls = good.clone();
     let world = World::start(ours, fabric, Vec::new(), vec![sink("out", 1)]).await;
-    let settled = write.push(envelope("out", "a", "1")).await.unwrap();
+    let settled = write.push(envelope("a", "1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Receipt);
     world.stop().await;
 

@@ -9,10 +9,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, MemoryFabric, Pattern, RetainPolicy, Route, RouteId,
-    Template, WEIDA,
+    AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, RetainPolicy, Route, RouteId,
+    Template, Topic, WEIDA,
 };
-use weida_core::Topic;
 use weida_mqtt::MQTT;
 use weida_mqtt::client::{
     Broker, BrokerMetrics, BrokerSink, BrokerSource, BrokerState, ConnectorConfig, MqttConnector,
@@ -111,28 +110,17 @@ pub(crate) fn broker(url: &str, version: VersionChoice) -> Broker {
     broker
 }
 
-fn route(id: &str, pattern: Pattern, qos: u8) -> Route {
-    let direction = pattern.direction();
+fn route(id: &str, qos: u8) -> Route {
     let (delivery, ack_on) = match qos {
         0 => (DeliveryClass::AtMostOnce, AckOn::Sent),
         _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
-    let space = match direction {
-        Direction::Ingress => WEIDA,
-        Direction::Egress => MQTT,
-    };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
         delivery,
         ack_on,
-        topic: Template::parse("{topic}", &space).unwrap(),
-        labels: false,
         retain: RetainPolicy::AsPublished,
         max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
+        ..Route::new(id.into(), Template::parse("{topic}", &MQTT).unwrap())
     }
 }
 
@@ -140,22 +128,24 @@ pub(crate) fn source(id: &str, filter: &str, qos: u8) -> BrokerSource {
     let filter = TopicFilter::parse(filter).unwrap();
     BrokerSource {
         qos,
-        ..BrokerSource::new(route(id, Pattern::Push, qos), "b", filter)
+        ..BrokerSource::new(route(id, qos), "b", filter)
     }
 }
 
 pub(crate) fn sink(id: &str, qos: u8) -> BrokerSink {
     BrokerSink {
         qos,
-        ..BrokerSink::new(route(id, Pattern::Pull, qos), "b")
+        ..BrokerSink::new(route(id, qos), "b")
     }
 }
 
-pub(crate) fn envelope(route: &str, topic: &str, payload: &str) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
+/// Returns a message with a weida topic.
+pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
     let payload = Bytes::copy_from_slice(payload.as_bytes());
-    Envelope::new(RouteId::new(route), topic, payload, Instant::now())
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
 }
+
+pub(crate) const CONNECTED: Option<ConnectionState> = Some(ConnectionState::Connected);
 
 impl World {
     /// The routes have to be in the fabric already. Returns when the broker has answered every subscription.
@@ -183,12 +173,8 @@ impl World {
         let mut tasks = JoinSet::new();
         let token = stop.clone();
         tasks.spawn(async move { connector.run(token).await.unwrap() });
-        let here = || {
-            let reach = |id: &RouteId| fabric.reach_of(id.as_str());
-            routes
-                .iter()
-                .all(|id| reach(id) == Some(weida_bridge::Reach::Here))
-        };
+        let is_connected = |id: &RouteId| fabric.state_of(id.as_str()) == CONNECTED;
+        let here = || routes.iter().all(is_connected);
         let running = || metrics.status().state == BrokerState::Running && here();
         assert!(
             eventually(running, PATIENCE).await,

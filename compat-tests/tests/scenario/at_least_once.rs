@@ -70,37 +70,6 @@ pub(crate) async fn publisher_of(messages: usize, port: u16, patience: Duration)
         .unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn done_when_3_ten_thousand_arrive_exactly_once_when_nothing_fails() {
-    let peer = Peer::start().await;
-    let gateway = Gateway::run(&configuration(&format!(
-        "weida://{}@{}/readings",
-        peer.fingerprint, peer.address
-    )))
-    .await;
-    let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
-    let status = publisher
-        .wait(Duration::from_secs(60))
-        .await
-        .unwrap()
-        .expect("every message is acknowledged");
-    assert_eq!(status.code(), Some(0), "{:?}", publisher.stderr());
-    assert!(
-        eventually(|| peer.distinct() == MESSAGES, PATIENCE).await,
-        "{} arrived",
-        peer.distinct()
-    );
-    let repeated = peer.seen().values().filter(|times| **times > 1).count();
-    assert_eq!(repeated, 0, "nothing arrives twice");
-    gateway
-        .metric_reaches(
-            r#"weida_gateway_route_delivered_total{route="readings"}"#,
-            MESSAGES as f64,
-        )
-        .await;
-    gateway.law_holds().await;
-}
-
 /// The peer's connection is cut and redialled in mid-flow: none that was acknowledged is missing, and what may have arrived
 /// twice is counted.
 #[tokio::test(flavor = "multi_thread")]

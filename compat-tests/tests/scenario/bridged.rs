@@ -158,10 +158,9 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
     gateway.law_holds().await;
 }
 
-/// One name both ways at a broker without No Local: what comes back has our mark and goes no further, and each side gets one
-/// copy of what the other sent.
+/// One route writes a topic that another reads. That is a pipeline, and each side gets one copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_7_mqtt_18_42_a_message_that_comes_back_is_known_by_its_mark() {
+async fn scenario_7_mqtt_18_42_two_routes_form_a_pipeline_through_a_broker() {
     let (_, port) = crate::rumqttd::start().await;
     let admin = admin_port();
     let gateway = Gateway::run(&format!(
@@ -217,14 +216,13 @@ bind = "127.0.0.1:{admin}"
     let meta = TransferMeta::default().with_topic("a.b");
     pusher.send_with(meta, b"ours").await.unwrap();
     assert!(seen.line("a/b ours", PATIENCE).await.is_some());
-    let suppressed = r#"weida_gateway_loop_suppressed_total{route="up",how="via"}"#;
-    gateway.metric_reaches(suppressed, 1.0).await;
+    let mut copies = 0;
     while let Some((_, payload)) = next(&up).await {
-        assert_eq!(payload, "theirs");
+        copies += usize::from(payload == "ours");
     }
+    assert_eq!(copies, 1);
     let lines = seen.stdout();
     let ours = lines.iter().filter(|line| line.contains("ours"));
     assert_eq!(ours.count(), 1, "{lines:?}");
-    println!("1 copy on each side, and what came back went no further");
     gateway.law_holds().await;
 }

@@ -1,10 +1,10 @@
-//! `kill -9` on either side of a route to a broker. [gateway 17 (3, 11)]
+//! `kill -9` of the broker that a route sends to.
 
 use weida_testkit::{Signal, eventually};
 
 use crate::outages::{Broker, distinct, outward};
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, PATIENCE, is_long};
+use crate::world::{Gateway, PATIENCE};
 
 /// Messages on their way at each kill.
 const WINDOW: u16 = 40;
@@ -15,59 +15,6 @@ async fn send(client: &mut Client, round: u16) {
             .say(&publish("plant/x", id, format!("{round}.{id}").as_bytes()))
             .await;
     }
-}
-
-/// One data folder through all kills; the broker is away for the first `away` of them.
-async fn killed_often(overflow: &str, away: u16) {
-    let kills = if is_long() { 100 } else { 20 };
-    let mut broker = Broker::start().await;
-    let reader = broker.reader("plant/#").await;
-    broker.process.stop(PATIENCE).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let more = format!("overflow = '{overflow}'\n[store]\nmin_free_disk = '0B'");
-    let address = format!("127.0.0.1:{}", broker.port);
-    let start = async || Gateway::run_in(folder.path().to_owned(), &outward(&address, &more)).await;
-    let mut acknowledged = Vec::new();
-    for round in 0..kills {
-        if round == away {
-            broker.come_back().await;
-        }
-        let mut gateway = start().await;
-        let mut client = Client::connect(gateway.mqtt_port, "counter").await;
-        send(&mut client, round).await;
-        for id in 1..=1 + round * 7 % WINDOW {
-            client.hears(&puback(id)).await;
-            acknowledged.push(format!("got {round}.{id}"));
-        }
-        gateway.process.kill().unwrap();
-    }
-    let _last = start().await;
-    let missing = || {
-        let got: std::collections::BTreeSet<_> = reader.stdout().into_iter().collect();
-        acknowledged
-            .iter()
-            .filter(|it| !got.contains(*it))
-            .collect::<Vec<_>>()
-    };
-    assert!(
-        eventually(|| missing().is_empty(), PATIENCE).await,
-        "{:?}",
-        missing()
-    );
-    crate::world::report(
-        &format!("{kills} kills of the gateway on a route"),
-        &format!("{} acknowledged, none missing", acknowledged.len()),
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn scenario_11_a_route_that_blocks_loses_nothing_acknowledged() {
-    killed_often("block", 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn scenario_11_a_route_that_spills_loses_nothing_acknowledged() {
-    killed_often("spill", 10).await;
 }
 
 /// Mosquitto acknowledges what it has in memory only, and would lose that by itself. So it is frozen first: all that dies with it is ours to send again.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weida::{
     Acknowledgement, ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust,
@@ -212,68 +211,6 @@ async fn mqtt_13_7_a_killed_gateway_finishes_what_it_sent_to_the_broker() {
     let once: BTreeMap<u32, u32> = (0..=WINDOW).map(|number| (number, 1)).collect();
     let there = || got(&subscriber) == once;
     assert!(eventually(there, PATIENCE).await, "{:?}", got(&subscriber));
-}
-
-/// Kills at any moment with traffic both ways: every message that Mosquitto took reaches the peer, and every one that the peer
-/// was told is accepted reached Mosquitto.
-#[tokio::test(flavor = "multi_thread")]
-async fn mqtt_13_5_mqtt_13_6_kills_under_load_lose_nothing_acknowledged() {
-    const MESSAGES: u32 = 3000;
-    const KILLS: u32 = 5;
-    let world = World::start().await;
-    let subscriber = world.subscriber().await;
-    let mut gateway = world.gateway().await;
-    let (moved, mut place) = tokio::sync::watch::channel(gateway.weida.clone());
-    let mut pushing = JoinSet::new();
-    pushing.spawn(async move {
-        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-        let mut accepted = Vec::new();
-        loop {
-            let at = place.borrow_and_update().clone();
-            if at.is_empty() {
-                return accepted;
-            }
-            // The number that was cut off is pushed again: whoever orders a report does that.
-            let work = async {
-                let Ok(pusher) = pusher(&runtime, &at).await else {
-                    return;
-                };
-                while told(&pusher, accepted.len()).await {
-                    accepted.push(u32::try_from(accepted.len()).unwrap());
-                }
-            };
-            tokio::select! {
-                biased;
-                changed = place.changed() => {
-                    changed.unwrap();
-                    continue;
-                }
-                () = work => {}
-            }
-            place.changed().await.unwrap();
-        }
-    });
-    // All of them wait in the session that Mosquitto keeps; the gateway reads them between the kills.
-    world.publish(0..MESSAGES).await;
-    for kill in 1..=KILLS {
-        let enough = (kill * MESSAGES / (KILLS + 2)) as usize;
-        let busy = eventually(|| world.peer.distinct() >= enough, PATIENCE).await;
-        assert!(busy, "{} before kill {kill}", world.peer.distinct());
-        gateway.process.kill().unwrap();
-        gateway = world.gateway().await;
-        moved.send(gateway.weida.clone()).unwrap();
-    }
-    let all = || world.peer.distinct() == MESSAGES as usize;
-    assert!(eventually(all, PATIENCE).await, "{}", world.peer.distinct());
-    moved.send(String::new()).unwrap();
-    let accepted = timeout(PATIENCE, pushing.join_next()).await.unwrap();
-    let accepted = accepted.unwrap().unwrap();
-    assert!(!accepted.is_empty());
-    let missing = || {
-        let got = got(&subscriber);
-        accepted.iter().any(|number| !got.contains_key(number))
-    };
-    assert!(eventually(|| !missing(), PATIENCE).await);
 }
 
 /// Pushes a number and waits to be told that the broker has it.

@@ -1,5 +1,6 @@
 //! NATS servers beside the running gateway: core subjects, streams, and routes to other protocols. [nats 19] [gateway 17]
 
+mod bridges;
 mod chain;
 mod joined;
 mod kills;

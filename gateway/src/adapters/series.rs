@@ -1,16 +1,9 @@
 //! How many series `/metrics` has with a configuration. All of them are there from the start, so the file alone says it. [gateway 6]
 
-use std::future::ready;
 use std::sync::Arc;
 
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tower::service_fn;
-use weida_bridge::fabric::deliveries;
-use weida_bridge::{
-    Deliveries, DropCause, Envelope, Fabric, FabricError, GatewayId, Ledger, Outcome, RouteId,
-    RouteService,
-};
+use weida_bridge::engine::{Ends, RouteSettings};
+use weida_bridge::{Engine, Fabric, FabricError, GatewayId, RouteId, SinkHandle, SourceHandle};
 use weida_core::Fingerprint;
 
 use super::plans;
@@ -27,9 +20,8 @@ const OF_RUNTIME: usize = 115;
 /// Counts them, without opening anything. What the system adds for the process is among them.
 #[must_use]
 pub fn series(config: &Config) -> usize {
-    let (own, cut, now) = (GatewayId([0; 8]), CancellationToken::new(), Instant::now());
     let routes = config.routes.iter();
-    let routes = routes.map(|it| RouteHandle::new(it.clone(), own, cut.clone(), now, None));
+    let routes = routes.map(|it| RouteHandle::detached(it.clone(), GatewayId([0; 8]), None));
     let refusals = config.weida_listeners();
     let refusals = refusals.map(|(name, _)| Arc::new(Refusals::new(Arc::clone(name))));
     let state = State::new(
@@ -41,7 +33,7 @@ pub fn series(config: &Config) -> usize {
     let mqtt = mqtt::first_samples(config);
     state.add_adapter(move || mqtt.clone());
     let nobody = Arc::new(Nobody) as Arc<dyn Fabric>;
-    for plan in plans(config, &AllLogins::default(), None) {
+    for plan in plans(config, &AllLogins::default(), None, [0; 8].into()) {
         // What is no good has been said.
         if let Ok(made) = (plan.make)(Arc::clone(&nobody)) {
             state.add_adapter(move || (made.samples)());
@@ -55,17 +47,18 @@ pub fn series(config: &Config) -> usize {
 #[derive(Debug)]
 struct Nobody;
 
+impl Nobody {
+    fn ends(route: &RouteId) -> Ends {
+        Engine::new(route.clone(), None).prepare(RouteSettings::default())
+    }
+}
+
 impl Fabric for Nobody {
-    fn ingress(&self, _: &RouteId) -> Result<RouteService, FabricError> {
-        let drops = |_: Envelope| ready(Ok(Outcome::Dropped(DropCause::Shutdown)));
-        Ok(RouteService::new(service_fn(drops)))
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+        Ok(Self::ends(route).source())
     }
 
-    fn deliveries(&self, _: &RouteId) -> Result<Deliveries, FabricError> {
-        Ok(deliveries(1).1)
-    }
-
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        Ok(Ledger::new(route.clone()))
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        Self::ends(route).sink().ok_or(FabricError::SinkTaken)
     }
 }

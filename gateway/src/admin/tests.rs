@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+use weida_bridge::{ConnectionState, Envelope, Outcome, Topic};
 use weida_bridge::pressure::Level;
 use weida_bridge::{GatewayId, metrics as names};
 use weida_core::Fingerprint;
@@ -12,7 +13,6 @@ use super::*;
 use crate::config::valid::Secret;
 use crate::config::{Config, Input, load};
 use crate::grants::Refusals;
-use crate::policy::stats::RetryCause;
 use crate::route::RouteHandle;
 use crate::state::{Bound, SessionInfo};
 
@@ -62,9 +62,7 @@ fn state() -> Arc<State> {
 }
 
 fn state_of(config: &Config) -> Arc<State> {
-    let now = tokio::time::Instant::now();
-    let cut = CancellationToken::new();
-    let route = RouteHandle::new(config.routes[0].clone(), GatewayId([1; 8]), cut, now, None);
+    let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), None);
     let refusals = Arc::new(Refusals::new("weida".into()));
     State::new(
         "plant-7".into(),
@@ -82,10 +80,11 @@ fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
         let all = state.pulse().alarms().into_iter();
         all.map(|it| it.code).collect::<Vec<_>>()
     };
-    state.routes()[0].parts().presence.set(false, now);
+    let sink = state.routes()[0].ends().sink().unwrap();
+    sink.set_state(ConnectionState::Reconnecting("refused".into()));
     assert!(alarms(0).is_empty() && alarms(59).is_empty());
     assert_eq!(alarms(61), ["route_stuck"]);
-    state.routes()[0].parts().presence.set(true, now);
+    sink.set_state(ConnectionState::Connected);
     state.reloads().looked(false);
     state.set_keeping(|| false);
     assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
@@ -237,26 +236,37 @@ fn gateway_6_only_listed_names_are_scraped() {
     assert!(seen > 25, "{seen} families");
 }
 
+/// Sends a message of 10 bytes through a route. The sink answers `first`, and accepts the retry
+/// 3 ms later.
+async fn deliver_after(route: &RouteHandle, first: Outcome) {
+    let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
+    let (topic, now) = (Topic::new(&weida_mqtt::MQTT, "a"), tokio::time::Instant::now());
+    source.push(None, Envelope::new(topic, vec![0; 10].into(), now));
+    source.acks(&mut Vec::new()).await;
+    let mut deliveries = Vec::new();
+    sink.recv_many(&mut deliveries, 1).await;
+    sink.complete([(deliveries[0].id, first)]);
+    tokio::time::sleep(Duration::from_millis(3)).await;
+    sink.retry_now();
+    sink.recv_many(&mut deliveries, 1).await;
+    sink.complete([(deliveries[1].id, Outcome::Accepted)]);
+}
+
 /// What a route counts is what the page shows.
-#[test]
-fn gateway_6_counts_are_shown() {
+#[tokio::test(start_paused = true)]
+async fn gateway_6_counts_are_shown() {
     let state = state();
     let route = Arc::clone(&state.routes()[0]);
-    let parts = route.parts();
-    parts.ledger.born(10).delivered();
-    parts
-        .ledger
-        .born(5)
-        .dropped(weida_bridge::DropCause::QueueFull);
-    parts.stats.retry(RetryCause::Timeout);
-    parts.stats.ended(Duration::from_millis(3));
+    deliver_after(&route, Outcome::Unavailable).await;
+    let dropped = Outcome::Dropped(weida_bridge::DropCause::QueueFull);
+    route.engine().discard(5, &dropped);
     let text = crate::metrics::render(&state).unwrap();
     for line in [
         r#"weida_gateway_route_received_total{route="up"} 2"#,
         r#"weida_gateway_route_received_bytes_total{route="up"} 15"#,
         r#"weida_gateway_route_delivered_bytes_total{route="up"} 10"#,
         r#"weida_gateway_route_dropped_total{route="up",cause="queue_full"} 1"#,
-        r#"weida_gateway_route_retries_total{route="up",cause="timeout"} 1"#,
+        r#"weida_gateway_route_retries_total{route="up",cause="refused"} 1"#,
         r#"weida_gateway_route_latency_seconds_bucket{route="up",le="0.0025"} 0"#,
         r#"weida_gateway_route_latency_seconds_bucket{route="up",le="0.005"} 1"#,
         r#"weida_gateway_route_latency_seconds_bucket{route="up",le="+Inf"} 1"#,
@@ -371,8 +381,7 @@ async fn obs_1_the_weida_side_is_exported() {
     shows("weida_gateway_peer_connections{direction=\"dialled\"} 0.0");
 
     let route = &Arc::clone(&state.routes()[0]);
-    route.parts().stats.retry(RetryCause::Disconnected);
-    route.parts().ledger.count_indeterminate();
+    route.engine().discard(0, &Outcome::Indeterminate);
     let refusals = &Arc::clone(&state.refusals()[0]);
     refusals.count(
         names::RefusedOp::Subscribe,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_amqp::amqp10::client::{Connector, ConnectorConfig, DeadLetter, NodeSink, NodeSource};
-use weida_bridge::Fabric;
+use weida_amqp::amqp10::client::{Connector, ConnectorConfig, NodeSink, NodeSource};
+use weida_bridge::{Fabric, GatewayId};
 
 use super::{sample, view};
 use crate::config::Config;
@@ -17,8 +17,14 @@ use crate::place::{Made, Plan, Run};
 use crate::state::BrokerView;
 
 /// Every 1.0 broker of a configuration.
-pub(super) fn plans(config: &Config) -> impl Iterator<Item = Plan> {
-    let all = connector(config);
+pub(super) fn plans(config: &Config, own: GatewayId) -> impl Iterator<Item = Plan> {
+    let mut all = connector(config);
+    for broker in &mut all.brokers {
+        // Two gateways with the same container ID would take over each other's links.
+        if broker.container_id_is_default {
+            broker.container_id = format!("{}-{own}", broker.container_id).into();
+        }
+    }
     let brokers = config.brokers.iter().filter(|it| it.amqp10().is_some());
     brokers.map(move |broker| {
         let mut one = all.clone();
@@ -88,17 +94,6 @@ fn source(route: &RouteConfig, end: &NodeEnd) -> NodeSource {
     NodeSource {
         credit: end.credit,
         settles_second: end.settles_second,
-        max_hold: end.max_hold,
-        max_attempts: route.dead_letter.max_attempts,
-        dead_letter: match route.dead_letter.to {
-            // The check has seen that somebody vouches for it.
-            DeadLetterTo::Broker => DeadLetter::Broker,
-            // Where a route stops at a message, its own rule holds it there until somebody says go on.
-            DeadLetterTo::Stop
-            | DeadLetterTo::Store
-            | DeadLetterTo::Discard
-            | DeadLetterTo::Route => DeadLetter::Route,
-        },
         stops_at_oversize: route.dead_letter.to == DeadLetterTo::Stop,
         text_body: end.text_body,
         drop_meta: route.transform.drop_meta.clone(),
@@ -110,12 +105,7 @@ fn sink(route: &RouteConfig, end: &NodeEnd) -> NodeSink {
     NodeSink {
         durable: end.durable,
         stored: end.stores,
-        in_flight: u16::try_from(route.in_flight).unwrap_or(u16::MAX),
-        attempt_timeout: route.attempt_timeout,
-        max_attempts: route.dead_letter.max_attempts,
-        filter: route.source_filter().into(),
         reply: end.reply,
-        max_pending_replies: route.max_pending_replies,
-        ..NodeSink::new(route.told_outward(), &end.broker, &end.address)
+        ..NodeSink::new(route.sink_route(), &end.broker, &end.address)
     }
 }

@@ -2,6 +2,7 @@
 
 mod connect;
 mod diff;
+mod guarantee;
 
 use clap::{Args, ValueEnum};
 
@@ -89,11 +90,15 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         Format::Text => {
             terminal::report(&report);
             match (code, &config) {
-                (OK, Some(config)) => terminal::out(format!(
-                    "{}: valid; {}; {series} series in `/metrics`",
-                    input.file.display(),
-                    summary(config)
-                )),
+                (OK, Some(config)) => {
+                    let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
+                    lines.push(format!(
+                        "{}: valid; {}; {series} series in `/metrics`",
+                        input.file.display(),
+                        summary(config)
+                    ));
+                    terminal::out(lines.join("\n"))
+                }
                 _ => code,
             }
         }

@@ -279,7 +279,7 @@ impl Flow {
 
     fn is_paused(&self, state: &State) -> bool {
         let route = self.handle(state);
-        route.is_some_and(|route| route.parts().pause.is_paused())
+        route.is_some_and(|route| route.engine().is_paused())
     }
 
     fn handle(&self, state: &State) -> Option<Arc<RouteHandle>> {

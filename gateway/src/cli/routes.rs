@@ -134,10 +134,7 @@ fn line(route: &Value) -> String {
     let count = |key: &str| route[key].as_u64().unwrap_or_default();
     let dropped = route["dropped"].as_object();
     let dropped: u64 = dropped.map_or(0, |it| it.values().filter_map(Value::as_u64).sum());
-    let reason = match plain(&route["reason"]) {
-        reason if reason.is_empty() => reason,
-        reason => format!(" ({reason})"),
-    };
+    let reason = super::status::route_reason(route);
     format!(
         "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}",
         plain(&route["name"]),

@@ -161,10 +161,7 @@ fn screen(detail: &Value) -> String {
         line("broker", &format!("{name} {state}{reason}"));
     }
     for it in list(&status["routes"]) {
-        let reason = match plain(&it["reason"]) {
-            reason if reason.is_empty() => reason,
-            reason => format!(" ({reason})"),
-        };
+        let reason = route_reason(it);
         let dropped: u64 = it["dropped"]
             .as_object()
             .map_or(0, |it| it.values().filter_map(Value::as_u64).sum());
@@ -173,12 +170,14 @@ fn screen(detail: &Value) -> String {
             "delivered",
             "filtered",
             "expired",
+            "requeued",
             "dead_lettered",
             "queued",
             "in_flight",
         ]
         .iter()
         .filter_map(|key| Some((key, it[*key].as_u64()?)))
+        .filter(|(key, count)| **key != "requeued" || *count > 0)
         .map(|(key, count)| format!(", {} {count}", key.replace('_', " ")))
         .collect();
         let rate = it["delivered_per_second"].as_f64();
@@ -191,6 +190,16 @@ fn screen(detail: &Value) -> String {
         );
     }
     out
+}
+
+/// Formats what a route waits for and for how long, or returns nothing for a healthy route.
+pub(super) fn route_reason(route: &Value) -> String {
+    let reason = plain(&route["reason"]);
+    match route["waiting_seconds"].as_f64() {
+        _ if reason.is_empty() => reason,
+        Some(seconds) if seconds >= 1.0 => format!(" ({reason}; for {seconds:.0} s)"),
+        Some(_) | None => format!(" ({reason})"),
+    }
 }
 
 #[cfg(test)]

@@ -61,6 +61,8 @@ pub(crate) enum State {
     Now,
     /// It doesn't, except for the values listed, which ask for what this version does anyway.
     Later(&'static [&'static str]),
+    /// It is accepted with a warning and ignored; the text says why.
+    Obsolete(&'static str),
     /// Its place is elsewhere; the text says where.
     Gone(&'static str),
 }
@@ -118,6 +120,13 @@ const fn later_but(name: &'static str, kind: Kind, same: &'static [&'static str]
         only: &[],
         default: "",
         doc: "",
+    }
+}
+
+const fn obsolete(name: &'static str, kind: Kind, reason: &'static str) -> Key {
+    Key {
+        state: State::Obsolete(reason),
+        ..now(name, kind, "", "")
     }
 }
 

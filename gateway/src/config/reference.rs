@@ -107,7 +107,7 @@ fn later(key: &Key, path: &str, out: &mut Vec<(String, String)>) {
     };
     match (key.state, key.kind) {
         (State::Later(_), _) => out.push((path.to_owned(), sample)),
-        (State::Gone(_), _) => {}
+        (State::Obsolete(_) | State::Gone(_), _) => {}
         (State::Now, Kind::Table(keys) | Kind::Tables(keys)) => {
             // A table that only another protocol has is refused as a whole where MQTT is spoken.
             let is_elsewhere = |it: &Key| {
@@ -167,7 +167,7 @@ fn section(key: &Key, path: &str, out: &mut String) {
     // Writing to a string cannot fail.
     let _: std::fmt::Result = writeln!(out, "\n### `{title}`\n\n{}\n", key.doc);
     out.push_str("| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n");
-    let mut later = Vec::new();
+    let (mut later, mut obsolete) = (Vec::new(), Vec::new());
     for inner in keys {
         match inner.state {
             State::Now => {
@@ -191,8 +191,13 @@ fn section(key: &Key, path: &str, out: &mut String) {
             State::Later([same, ..]) => {
                 later.push(format!("`{}` (other than `{same}`)", inner.name))
             }
+            State::Obsolete(_) => obsolete.push(format!("`{}`", inner.name)),
             State::Gone(_) => {}
         }
+    }
+    if !obsolete.is_empty() {
+        let keys = obsolete.join(", ");
+        let _: std::fmt::Result = writeln!(out, "\nObsolete, ignored with a warning: {keys}.");
     }
     if !later.is_empty() {
         let _: std::fmt::Result = writeln!(

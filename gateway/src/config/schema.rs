@@ -40,6 +40,10 @@ fn walk_table(
             report.error("E003", &entry.origin, &here, message, place);
             continue;
         }
+        if let State::Obsolete(reason) = key.state {
+            let message = format!("`{}` is obsolete and has no effect: {reason}", key.name);
+            report.warn("W020", &entry.origin, &here, message, "remove it");
+        }
         if let State::Later(same) = key.state {
             later(entry, key, same, &here, report);
             continue;

@@ -280,11 +280,11 @@ mod tests {
             count(0, "").await;
         };
         let stop = tokio_util::sync::CancellationToken::new();
-        let watchers = super::super::dial::Watchers::default();
         let dialled = super::super::dial::keep_dialled(
             std::sync::Arc::clone(&subscriber),
             url,
-            watchers,
+            super::super::dial::Link::new(),
+            || {},
             stop,
         );
         let followed = demand.follow(&subscriber, &mut held);

@@ -1,16 +1,15 @@
 //! Keeps a dialled weida address dialled, for ever, and tells the route whether it is there.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida::{PeerEvent, PeerEvents, Pusher, Requester, Subscriber};
-use weida_bridge::Backoff;
-
-use crate::policy::presence::Presence;
-use crate::policy::stats::RouteStats;
+use weida_bridge::{Backoff, ConnectionState};
 
 /// A destination that said goodbye and keeps its connection is tried again this often.
 const GOODBYE_HOLDS: Duration = Duration::from_secs(30);
@@ -51,54 +50,63 @@ macro_rules! dials {
 
 dials!(Pusher, Requester, Subscriber);
 
-/// The routes that want to know of one dialled address. A reload may change who they are.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Watchers(Arc<Mutex<Watching>>);
+/// The state of the connection to one dialled address. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct Link(watch::Sender<ConnectionState>);
 
-#[derive(Debug, Default)]
-struct Watching {
-    here: bool,
-    /// What each of them is told by, and where each time it was reached is counted.
-    routes: Vec<(Arc<Presence>, Arc<RouteStats>)>,
-}
-
-impl Watchers {
-    pub(super) fn new(routes: impl IntoIterator<Item = (Arc<Presence>, Arc<RouteStats>)>) -> Self {
-        let this = Self::default();
-        this.lock().routes = routes.into_iter().collect();
-        this
+impl Link {
+    pub(super) fn new() -> Self {
+        let state = ConnectionState::Reconnecting("the weida peer was not reached yet".into());
+        Self(watch::Sender::new(state))
     }
 
-    /// Tells others from now on, beginning with how it is.
-    pub(super) fn renew(&self, routes: Vec<(Arc<Presence>, Arc<RouteStats>)>) {
-        let mut watching = self.lock();
-        watching.routes = routes;
-        let here = watching.here;
-        watching.tell(here);
+    /// Returns a receiver whose first change is the current state.
+    pub(super) fn subscribe(&self) -> watch::Receiver<ConnectionState> {
+        let mut states = self.0.subscribe();
+        states.mark_changed();
+        states
     }
 
-    fn set(&self, here: bool) {
-        self.lock().tell(here);
-    }
-
-    fn reached(&self) {
-        for (_, stats) in &self.lock().routes {
-            stats.reached();
+    /// Marks the peer as unavailable until it reconnects, or for [`GOODBYE_HOLDS`]. The transport
+    /// of a draining peer still acknowledges short transfers that its application never reads.
+    pub(super) fn set_draining(&self, url: &str) {
+        if self.is_connected() {
+            self.set_down(url, "is shutting down");
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Watching> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Watching {
-    fn tell(&mut self, here: bool) {
-        self.here = here;
-        let now = Instant::now();
-        for (presence, _) in &self.routes {
-            presence.set(here, now);
+    /// Opens a stream, or fails when the link goes down. The runtime would wait for the next
+    /// connection instead, where the stream would overtake the resends of earlier messages.
+    pub(super) async fn while_connected<T>(
+        &self,
+        open: impl Future<Output = Result<T, weida::Error>>,
+    ) -> Result<T, weida::Error> {
+        let down = async {
+            let mut states = self.0.subscribe();
+            let is_down = |state: &_| !matches!(state, ConnectionState::Connected);
+            drop(states.wait_for(is_down).await);
+        };
+        tokio::select! {
+            biased;
+            opened = open => opened,
+            () = down => Err(weida::Error::NotConnected),
         }
+    }
+
+    fn is_connected(&self) -> bool {
+        matches!(*self.0.borrow(), ConnectionState::Connected)
+    }
+
+    fn set_connected(&self) {
+        if !self.is_connected() {
+            self.0.send_replace(ConnectionState::Connected);
+        }
+    }
+
+    fn set_down(&self, url: &str, why: impl fmt::Display) {
+        let reason = format!("the weida peer {url} {why}");
+        self.0
+            .send_replace(ConnectionState::Reconnecting(reason.into()));
     }
 }
 
@@ -109,10 +117,10 @@ impl Watching {
 pub(super) async fn keep_dialled(
     endpoint: impl Dials,
     url: Arc<str>,
-    watchers: Watchers,
+    link: Link,
+    on_connect: impl Fn() + Send + Sync,
     stop: CancellationToken,
 ) {
-    let set = |here: bool| watchers.set(here);
     let dial = async {
         let mut backoff = Backoff::default();
         let mut told: Option<String> = None;
@@ -123,9 +131,8 @@ pub(super) async fn keep_dialled(
                     // Its event, which `follow` reads, says so in the log.
                     told = None;
                     let since = Instant::now();
-                    set(true);
-                    follow(&endpoint, &url, &mut events, &watchers).await;
-                    set(false);
+                    link.set_connected();
+                    follow(&endpoint, &url, &mut events, &link, &on_connect).await;
                     if since.elapsed() >= PROVED {
                         backoff.reset();
                     }
@@ -136,6 +143,7 @@ pub(super) async fn keep_dialled(
                     let text = error.to_string();
                     if told.as_ref() != Some(&text) {
                         warn!(code = "DST002", %url, err = %text, "failed to connect to destination, retrying");
+                        link.set_down(&url, format_args!("is unreachable: {text}"));
                         told = Some(text);
                     }
                 }
@@ -152,34 +160,41 @@ pub(super) async fn keep_dialled(
 }
 
 /// Follows one address until the runtime gives it up.
-async fn follow(endpoint: &impl Dials, url: &str, events: &mut PeerEvents, watchers: &Watchers) {
-    let set = |here: bool| watchers.set(here);
+async fn follow(
+    endpoint: &impl Dials,
+    url: &str,
+    events: &mut PeerEvents,
+    link: &Link,
+    on_connect: &(impl Fn() + Sync),
+) {
     loop {
         let event = match tokio::time::timeout(GOODBYE_HOLDS, events.recv()).await {
             Ok(Some(event)) => event,
-            Ok(None) => return,
-            // Nothing new. One that said goodbye (`Presence::leaves`) and stayed is given another try.
+            Ok(None) => return link.set_down(url, "is disconnected"),
+            // Nothing new. One that said goodbye (`Link::set_draining`) and stayed is given another try.
             Err(_quiet) => PeerEvent::Missed(0),
         };
         match event {
             PeerEvent::Connected { .. } => {
                 info!(code = "DST001", url, "destination connected");
-                watchers.reached();
-                set(true);
+                on_connect();
+                link.set_connected();
             }
             PeerEvent::Lost { cause, .. } => {
                 warn!(code = "DST003", url, %cause, "destination connection lost, reconnecting");
-                set(false);
+                link.set_down(url, format_args!("is disconnected: {cause}"));
             }
             PeerEvent::Retrying { attempt, delay, .. } => {
                 debug!(url, attempt, ?delay, "reconnect scheduled");
             }
             PeerEvent::GaveUp { why, .. } => {
                 warn!(code = "DST004", url, reason = %why, "reconnect attempts exhausted, starting over");
-                return;
+                return link.set_down(url, format_args!("is unreachable: {why}"));
             }
             // What was missed may have been the last transition; the count is the truth.
-            PeerEvent::Missed(_) => set(endpoint.peer_count() > 0),
+            PeerEvent::Missed(_) if endpoint.peer_count() > 0 => link.set_connected(),
+            PeerEvent::Missed(_) if link.is_connected() => link.set_down(url, "is disconnected"),
+            PeerEvent::Missed(_) => {}
         }
     }
 }

@@ -1,41 +1,43 @@
-//! The routes of another configuration: built beside those that run, then in their place at once. [gateway 7.4]
+//! Reloads: the routes of a new configuration are built beside the running ones, then swapped in.
 //!
-//! | Route | Becomes |
+//! | The route is | What happens |
 //! | --- | --- |
-//! | the same | goes on as it is |
-//! | another configuration | a new stack with the counters of the old one; what the old one has goes on to the new destination |
-//! | gone | reads nothing more, and has the drain's time for what it has |
+//! | unchanged | nothing |
+//! | changed | its engine gets new settings and ends, and keeps its messages |
+//! | removed | it has `drain_timeout` to deliver its messages, and is then closed |
 //!
-//! Endpoints that weida peers know stay: who pushes to a path or is subscribed there notices nothing.
+//! Endpoints stay bound, so weida peers notice nothing.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::fabric::RouteFuture;
+use weida_bridge::engine::Ends;
 use weida_bridge::roster::Roster;
 use weida_bridge::{
-    Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, GatewayId, Ledger, Pressure,
-    Reach, Refusal, RouteId, RouteService, Scope, TurnedAway,
+    Fabric, FabricError, Pressure, Refusal, RouteId, Scope, SinkHandle, SourceHandle, TurnedAway,
 };
 use weida_core::Filter;
 
-use super::seam::Seam;
 use super::{BuildError, Builder, Entry, GatewayFabric, Table, Task, WeidaSide};
 use crate::config::Config;
 use crate::config::valid::{End, ForeignEnd, RouteConfig, WeidaEnd};
 use crate::route::RouteHandle;
 
+/// How long a removed route may take to spool the messages that it could not deliver.
+const LAST_WRITES: Duration = Duration::from_secs(1);
+
 /// Routes that can take the place of those in force. Dropped, it changes nothing.
 pub struct Draft {
     fabric: Arc<GatewayFabric>,
     table: Arc<Table>,
+    view: Arc<ConfiguredFabric>,
     tasks: Mutex<Vec<Task>>,
 }
 
@@ -65,7 +67,6 @@ impl GatewayFabric {
     pub fn prepare(
         self: &Arc<Self>,
         config: &Config,
-        own: GatewayId,
         others: &HashSet<RouteId>,
     ) -> Result<Draft, BuildError> {
         let before = self.table.load_full();
@@ -79,13 +80,7 @@ impl GatewayFabric {
                 Some((handle, entry)) if !others.contains(&route.route.id) => {
                     builder.keep(handle, entry);
                 }
-                Some((handle, _)) => {
-                    let cut = self.ground.cut.child_token();
-                    let kept = self.ground.kept.as_deref();
-                    let route = route.clone();
-                    builder.add(RouteHandle::renewed(handle, route, own, cut, kept))?;
-                }
-                None => builder.add(self.ground.handle(route, own))?,
+                Some(_) | None => builder.add(self.ground.handle(route))?,
             }
         }
         for ((name, listen), side) in config.weida_listeners().zip(&sides) {
@@ -94,9 +89,10 @@ impl GatewayFabric {
                 builder.companion(name, side, path)?;
             }
         }
-        let (table, tasks) = builder.finish()?;
+        let (table, tasks) = builder.finish();
         Ok(Draft {
             fabric: Arc::clone(self),
+            view: ConfiguredFabric::new(self, &table),
             table: Arc::new(table),
             tasks: Mutex::new(tasks),
         })
@@ -107,7 +103,7 @@ impl GatewayFabric {
     /// The routes in force, for an adapter that serves these and is replaced when they are.
     #[must_use]
     pub fn seam(self: &Arc<Self>) -> Arc<dyn Fabric> {
-        Seam::of(self, &self.table.load())
+        ConfiguredFabric::new(self, &self.table.load())
     }
 }
 
@@ -115,13 +111,13 @@ impl Draft {
     /// What adapters see of these routes before they are in force.
     #[must_use]
     pub fn fabric(&self) -> &dyn Fabric {
-        self
+        &*self.view
     }
 
     /// The same for an adapter that comes with these routes and stays.
     #[must_use]
     pub fn seam(&self) -> Arc<dyn Fabric> {
-        Seam::of(&self.fabric, &self.table)
+        Arc::<ConfiguredFabric>::clone(&self.view)
     }
 
     /// The weida listeners, in file order.
@@ -144,20 +140,19 @@ impl Draft {
             fabric,
             table,
             tasks,
+            ..
         } = self;
         for side in &table.sides {
             side.grants.renew(&config.grants);
         }
-        let now = Instant::now();
-        fabric.ground.share(&table);
-        table.join_letters();
-        fabric.ground.published.store(Arc::new(table.published()));
         let before = fabric.table.swap(Arc::clone(&table));
+        let mut tasks = tasks.into_inner().unwrap_or_else(PoisonError::into_inner);
+        tasks.extend(fabric.ground.activate(config, &table, Some(&before)));
         let mut retired = Retired::default();
         let mut retire = |handle: &Arc<RouteHandle>, old: &Arc<Entry>, is_gone| {
             let over = CancellationToken::new();
             let guard = over.clone().drop_guard();
-            let work = retire(handle, old, config.gateway.drain_timeout, is_gone);
+            let work = retire(handle, old, config.gateway.drain_timeout);
             dials.spawn(async move {
                 work.await;
                 drop(guard);
@@ -174,22 +169,10 @@ impl Draft {
                 Some((_, new)) if Arc::ptr_eq(old, new) => {}
                 Some((next, new)) => {
                     old.reads.cancel();
-                    let goes_on = Arc::ptr_eq(&handle.parts().crew, &next.parts().crew);
-                    if !goes_on {
+                    if !Arc::ptr_eq(handle.shared(), next.shared()) {
                         retire(handle, old, false);
-                    } else if let Some(foot) = &new.foot {
-                        if old.is_dialled_elsewhere(new) {
-                            // Nobody has reached the new destination yet.
-                            handle.parts().presence.set(false, now);
-                            old.hang_up();
-                        }
-                        // It has none: it was in force until now.
-                        let _: Result<(), _> = old.successor.set(foot.clone());
-                        handle.parts().kept.hand_over(&next.parts().kept);
-                        if !next.waits_for_destination() {
-                            // Nobody would ever say that it is there.
-                            handle.parts().presence.set(true, now);
-                        }
+                    } else if !old.shares_connection(new) {
+                        old.hang_up();
                     }
                 }
                 None => {
@@ -204,7 +187,6 @@ impl Draft {
                 side.gone.cancel();
             }
         }
-        let tasks = std::mem::take(&mut *tasks.lock().unwrap_or_else(PoisonError::into_inner));
         for task in tasks {
             task(sources, dials);
         }
@@ -248,7 +230,7 @@ impl Retired {
         // Meanwhile nothing more is read there.
         let gone = self.0.iter().filter(|it| it.is_gone);
         for it in gone.filter(|it| is_at(&it.handle.config().from, name)) {
-            let _was_running: bool = it.handle.parts().pause.set(true);
+            it.handle.ends().suspend();
         }
         let stop = stop.clone();
         adapters.spawn(async move {
@@ -271,28 +253,27 @@ fn is_at(end: &End, name: &str) -> bool {
     end.foreign().and_then(ForeignEnd::opened) == Some(name)
 }
 
-/// Gives what a route without a successor has under way its time, then cuts it.
+/// Gives a removed route time to deliver its messages, and then closes it.
 fn retire(
     handle: &Arc<RouteHandle>,
     entry: &Arc<Entry>,
     drain: Duration,
-    is_gone: bool,
 ) -> impl Future<Output = ()> + Send + 'static {
     let (handle, entry) = (Arc::clone(handle), Arc::clone(entry));
     async move {
-        let crew = &handle.parts().crew;
-        if timeout(drain, crew.finished()).await.is_err() {
-            let cut = crew.len();
-            warn!(code = "RTE010", route = %handle.id(), cut, "removed route did not drain in time, abandoning its remaining messages");
-            handle.cut().cancel();
-            crew.finished().await;
-        } else {
+        let (engine, ends) = (handle.engine(), handle.ends());
+        if timeout(drain, engine.finished()).await.is_ok() {
             info!(code = "RTE011", route = %handle.id(), "removed route has no messages left");
+        } else if ends.is_active() {
+            engine.drain();
+            let _: Result<(), _> = timeout(LAST_WRITES, engine.finished()).await;
+            let cut = engine.unfinished();
+            warn!(code = "RTE010", route = %handle.id(), cut, "removed route did not drain in time, abandoning its remaining messages");
         }
-        let kept = &handle.parts().kept;
-        let messages = kept.spool.as_ref().map_or(0, |it| it.held().0);
-        let dead_letters = kept.letters.as_ref().map_or(0, |it| it.held().0);
-        if is_gone && (messages > 0 || dead_letters > 0) {
+        ends.close();
+        let messages = engine.counters().spooled;
+        let dead_letters = handle.letters().map_or(0, |letters| letters.held().0);
+        if ends.is_active() && (messages > 0 || dead_letters > 0) {
             warn!(
                 code = "RTE008",
                 route = %handle.id(),
@@ -322,28 +303,36 @@ pub(super) async fn unless<F>(
     work.await;
 }
 
-impl Fabric for Draft {
-    fn ingress(&self, route: &RouteId) -> Result<RouteService, FabricError> {
-        self.table.ingress(route)
+/// The fabric for adapters that are built for one configuration. It hands out that configuration's
+/// ends, whichever is active.
+#[derive(Debug)]
+struct ConfiguredFabric {
+    fabric: Arc<GatewayFabric>,
+    ends: HashMap<RouteId, Ends>,
+}
+
+impl ConfiguredFabric {
+    fn new(fabric: &Arc<GatewayFabric>, table: &Table) -> Arc<Self> {
+        let routes = table.all();
+        let ends = routes.map(|(handle, _)| (handle.id().clone(), handle.ends().clone()));
+        Arc::new(Self {
+            fabric: Arc::clone(fabric),
+            ends: ends.collect(),
+        })
     }
 
-    fn deliveries(&self, route: &RouteId) -> Result<Deliveries, FabricError> {
-        self.table.deliveries(route)
+    fn ends(&self, route: &RouteId) -> Result<&Ends, FabricError> {
+        self.ends.get(route).ok_or(FabricError::UnknownRoute)
+    }
+}
+
+impl Fabric for ConfiguredFabric {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+        Ok(self.ends(route)?.source())
     }
 
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        self.table.ledger(route)
-    }
-
-    fn bury(&self, envelope: Envelope, cause: DropCause) -> RouteFuture {
-        self.fabric.bury(envelope, cause)
-    }
-
-    fn reach(&self, route: &RouteId, end: Direction, reach: Reach) {
-        // The last word of an adapter says nothing of the one that the route has now.
-        if self.keeps(route) {
-            self.fabric.reach(route, end, reach);
-        }
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        self.ends(route)?.sink().ok_or(FabricError::SinkTaken)
     }
 
     fn turned_away(&self, refused: &TurnedAway) {

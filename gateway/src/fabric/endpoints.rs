@@ -6,15 +6,16 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use weida::{Publisher, Puller, Replier};
+use weida::{Publisher, Replier};
 
 use super::WeidaSide;
+use super::pump::PullEndpoint;
 
 /// The endpoints of one configuration, by path: one for each weida listener.
 #[derive(Default)]
 pub(super) struct Endpoints {
     publishers: HashMap<String, Arc<[Arc<Publisher>]>>,
-    pullers: HashMap<String, Vec<Arc<Puller>>>,
+    pullers: HashMap<String, Vec<Arc<PullEndpoint>>>,
     repliers: HashMap<String, Vec<Arc<Replier>>>,
 }
 
@@ -22,7 +23,7 @@ pub(super) struct Endpoints {
 #[derive(Debug, Default)]
 pub(super) struct Held {
     publishers: Known<Publisher>,
-    pullers: Known<Puller>,
+    pullers: Known<PullEndpoint>,
     repliers: Known<Replier>,
 }
 
@@ -72,10 +73,12 @@ impl Endpoints {
         &mut self,
         path: &str,
         sides: &[WeidaSide],
-    ) -> Result<Vec<Arc<Puller>>, weida::Error> {
-        let each = sides
-            .iter()
-            .map(|side| at(&side.held.pullers, path, || side.listener.puller(path)));
+    ) -> Result<Vec<Arc<PullEndpoint>>, weida::Error> {
+        let each = sides.iter().map(|side| {
+            at(&side.held.pullers, path, || {
+                side.listener.puller(path).map(PullEndpoint::new)
+            })
+        });
         let pullers: Vec<_> = each.collect::<Result<_, _>>()?;
         self.pullers.insert(path.to_owned(), pullers.clone());
         Ok(pullers)

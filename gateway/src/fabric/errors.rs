@@ -1,117 +1,129 @@
-//! What a weida error says about a message: an outcome, or a fact about the way there [weida 7.6].
+//! Why a weida peer did not take a message, and the outcome that this gives its route.
 
-use weida::Error;
-use weida_bridge::{FabricError, FabricErrorKind, Outcome, Refusal};
+use weida::{Error, StopReason, TransferFailure, codes};
+use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
 
-use crate::policy::message::Mark;
-use crate::policy::stats::RetryCause;
+// Codes that a gateway reports at `weida::REFUSED_LEVEL`, besides the protocol's stop codes.
+pub(super) const TOO_LARGE: u64 = 64;
+const BAD_NAME: u64 = 65;
+const HEADERS_TOO_LARGE: u64 = 66;
+const EXPIRED: u64 = 67;
 
-/// Sorts the error of one attempt.
-///
-/// | Error | Answer |
-/// | --- | --- |
-/// | the peer said no | `Refused` |
-/// | nobody can know | `Indeterminate` |
-/// | certainly not sent, the way there is missing | `FabricError`, away: waited for, not counted |
-/// | ours | `FabricError`, internal or configuration |
-pub(super) fn sort(error: Error, mark: &Mark) -> Result<Outcome, FabricError> {
-    let refused = |refusal| Ok(Outcome::Refused(refusal));
-    match error {
-        Error::Rejected => refused(Refusal::Rejected),
-        Error::UnknownEndpoint => refused(Refusal::UnknownEndpoint),
-        Error::Unsupported => refused(Refusal::Unsupported),
-        Error::LimitExceeded(reason) => refused(Refusal::LimitExceeded(
-            reason.map(|reason| reason.text().to_owned()),
-        )),
-        // The peer let the stream go without a verdict, a stalled header for instance: certainly not taken.
-        Error::Canceled => refused(Refusal::LimitExceeded(None)),
-        Error::TooLarge { .. } => refused(Refusal::TooLarge),
-        Error::Indeterminate => {
-            mark.last_cause(RetryCause::Disconnected);
-            Ok(Outcome::Indeterminate)
+/// A failed attempt to send a message.
+#[derive(Debug, PartialEq)]
+pub(super) enum Failure {
+    /// The peer did not take the message, and may take it later.
+    Unavailable(String),
+    /// The peer did not take the message because it is shutting down.
+    Draining,
+    /// The connection ended, and the message may have arrived.
+    Lost,
+    /// Sending the message again would not help.
+    Final(Outcome, String),
+}
+
+impl Failure {
+    pub(super) fn dropped(cause: DropCause, reason: impl Into<String>) -> Self {
+        Self::Final(Outcome::Dropped(cause), reason.into())
+    }
+
+    pub(super) fn refused(refusal: Refusal, reason: impl Into<String>) -> Self {
+        Self::Final(Outcome::Refused(refusal), reason.into())
+    }
+
+    /// Classifies the error of a push, with the reason that the peer gave on the stream.
+    pub(super) fn of_error(error: &Error, stop: Option<StopReason>) -> Self {
+        match error {
+            _ if stop == Some(StopReason::ShuttingDown) => Self::Draining,
+            Error::Rejected => Self::of_code(codes::REJECTED),
+            Error::UnknownEndpoint => Self::of_code(codes::UNKNOWN_ENDPOINT),
+            Error::Unsupported => Self::of_code(codes::UNSUPPORTED),
+            Error::Indeterminate => Self::Lost,
+            // Any other error occurs before the end of the payload was sent, or is a stop.
+            other => Self::Unavailable(other.to_string()),
         }
-        Error::NoReply => {
-            mark.last_cause(RetryCause::Nack);
-            Ok(Outcome::Indeterminate)
+    }
+
+    /// Classifies a stop code, or the code in a report.
+    pub(super) fn of_code(code: u64) -> Self {
+        let unavailable = |reason: &str| Self::Unavailable(reason.to_owned());
+        match code {
+            codes::SHUTDOWN => Self::Draining,
+            codes::REJECTED => Self::refused(Refusal::Rejected, "the peer rejected the message"),
+            codes::UNKNOWN_ENDPOINT => unavailable(
+                "the peer has no route at this path, or no grant for this gateway's key",
+            ),
+            codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),
+            TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),
+            BAD_NAME => Self::refused(Refusal::BadName, "the peer cannot use the topic"),
+            HEADERS_TOO_LARGE => Self::dropped(
+                DropCause::MetaTooLarge,
+                "the headers are too large for the peer",
+            ),
+            EXPIRED => Self::Final(Outcome::Expired, "the message expired at the peer".into()),
+            _ => unavailable("the peer cannot take messages now"),
         }
-        Error::Expired => {
-            mark.last_cause(RetryCause::Timeout);
-            Ok(Outcome::Indeterminate)
+    }
+
+    /// Completes a delivery to `destination` with this failure.
+    pub(super) fn complete(self, sink: &Completer, id: DeliveryId, destination: &str) {
+        let (outcome, reason) = match self {
+            Self::Unavailable(reason) => (Outcome::Unavailable, reason),
+            Self::Draining => (Outcome::Unavailable, "the peer is shutting down".into()),
+            Self::Lost => (Outcome::Indeterminate, "the connection was lost".into()),
+            Self::Final(outcome, reason) => (outcome, reason),
+        };
+        sink.fail(id, outcome, format!("{destination}: {reason}"));
+    }
+}
+
+impl From<TransferFailure> for Failure {
+    fn from(failure: TransferFailure) -> Self {
+        Self::of_error(failure.error(), failure.stop_reason())
+    }
+}
+
+/// Returns the code that tells a pusher why the route rejected its message.
+pub(super) fn code_of_rejection(outcome: &Outcome) -> u64 {
+    let cause = match outcome {
+        Outcome::Refused(refusal) => refusal.cause(),
+        Outcome::Dropped(cause) => *cause,
+        Outcome::Expired => return EXPIRED,
+        Outcome::Unavailable => return codes::LIMIT_EXCEEDED,
+        _ => return codes::REJECTED,
+    };
+    match cause {
+        DropCause::TooLarge => TOO_LARGE,
+        DropCause::BadName | DropCause::NameTooLong => BAD_NAME,
+        DropCause::MetaTooLarge => HEADERS_TOO_LARGE,
+        DropCause::QueueFull | DropCause::RateLimited | DropCause::Shutdown => {
+            codes::LIMIT_EXCEEDED
         }
-        // A transport failure does not say whether the message was read before it.
-        Error::Transport(_) | Error::Io(_) => {
-            mark.last_cause(RetryCause::Error);
-            Ok(Outcome::Indeterminate)
-        }
-        Error::NotConnected => Err(FabricError::with_source(
-            FabricErrorKind::NotConnected,
-            error,
-        )),
-        Error::ConnectionLost(_)
-        | Error::NoParkedConnection
-        | Error::Negotiation(_)
-        | Error::Tls(_)
-        | Error::Untrusted(_) => Err(FabricError::with_source(FabricErrorKind::Away, error)),
-        Error::InvalidAddress(_)
-        | Error::InvalidEndpointPath
-        | Error::InvalidFingerprint(_)
-        | Error::AlreadyRegistered => Err(FabricError::with_source(
-            FabricErrorKind::Configuration,
-            error,
-        )),
-        other => Err(FabricError::with_source(FabricErrorKind::Internal, other)),
+        _ => codes::REJECTED,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weida_core::LossCause;
 
-    fn sorted(error: Error) -> (Result<Outcome, FabricErrorKind>, Option<RetryCause>) {
-        let mark = Mark::new(tokio::time::Instant::now());
-        let result = sort(error, &mark).map_err(|error| error.kind());
-        (result, mark.take_cause())
-    }
-
-    /// A refusal of the peer is an outcome, in its own words. [weida BR-19]
     #[test]
-    fn br_19_refusals_keep_their_kind() {
-        for (error, refusal) in [
-            (Error::Rejected, Refusal::Rejected),
-            (Error::UnknownEndpoint, Refusal::UnknownEndpoint),
-            (Error::Unsupported, Refusal::Unsupported),
-            (Error::LimitExceeded(None), Refusal::LimitExceeded(None)),
+    fn rejection_keeps_its_cause_between_gateways() {
+        for outcome in [
+            Outcome::Refused(Refusal::TooLarge),
+            Outcome::Refused(Refusal::BadName),
+            Outcome::Refused(Refusal::Rejected),
+            Outcome::Dropped(DropCause::MetaTooLarge),
+            Outcome::Expired,
         ] {
-            assert_eq!(sorted(error).0, Ok(Outcome::Refused(refusal)));
+            let failure = Failure::of_code(code_of_rejection(&outcome));
+            assert!(matches!(failure, Failure::Final(received, _) if received == outcome));
         }
     }
 
-    /// An unknown end is neither success nor failure. [weida TX-13] [weida BR-18]
     #[test]
-    fn tx_13_unknown_ends_stay_unknown() {
-        for error in [Error::Indeterminate, Error::NoReply, Error::Expired] {
-            assert!(!error.is_definite_failure());
-            assert_eq!(sorted(error).0, Ok(Outcome::Indeterminate));
-        }
-        assert_eq!(
-            sorted(Error::Indeterminate).1,
-            Some(RetryCause::Disconnected)
-        );
-        assert_eq!(sorted(Error::NoReply).1, Some(RetryCause::Nack));
-    }
-
-    /// What was certainly not sent may be sent again by anybody.
-    #[test]
-    fn runtime_7_6_definite_losses_are_away() {
-        for error in [
-            Error::NotConnected,
-            Error::ConnectionLost(LossCause::IdleTimeout),
-            Error::NoParkedConnection,
-        ] {
-            assert!(error.is_definite_failure());
-            let kind = sorted(error).0.unwrap_err();
-            assert_eq!(kind.retry(), weida_bridge::Retry::Safe);
-        }
+    fn full_route_is_unavailable_to_the_sending_gateway() {
+        let code = code_of_rejection(&Outcome::Refused(Refusal::QueueFull));
+        assert!(matches!(Failure::of_code(code), Failure::Unavailable(_)));
     }
 }

@@ -1,274 +1,443 @@
-//! What the gateway writes into and reads from a weida header: topic, content type, trace, and its own keys 64–68
-//! (`gateway.md` 8.3, DESIGN D15). Peers that do not know the keys skip them.
+//! Encodes a message's metadata for the weida wire, and decodes it.
 //!
-//! | Key | Meaning |
-//! | --- | --- |
-//! | 64 | hops: length of 65 |
-//! | 65 | via: ids of the gateways passed, 8 bytes each |
-//! | 66 | headers: name, value, name, value, … |
-//! | 67 | source label `protocol/listener`, informative, unproved |
-//! | 68 | remaining lifetime in ms |
+//! The metadata travels in the frame header: topic, content type and trace context in the
+//! protocol's own fields, and the rest under extension keys, which plain peers skip. Metadata that
+//! does not fit is *wrapped*: it precedes the payload, and only gateways receive the message.
+//! `docs/decisions/0046-between-gateways.md` specifies both formats.
 
-use std::sync::OnceLock;
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{BufMut as _, Bytes};
 use tokio::time::Instant;
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
+use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_META_BYTES};
 use weida_bridge::reserved::{Toward, is_reserved};
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, Meta, MetaError, Reply, SessionRef, Trace, Via,
+    DropCause, Envelope, GatewayId, HeaderType, Meta, Reply, ReservedNames, SessionRef, Topic,
+    Trace, Via, WEIDA,
 };
-use weida_core::Topic;
+use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
+
+use super::errors::Failure;
+use crate::config::valid::RouteConfig;
+
+/// The HELLO capability by which gateways recognize each other.
+pub const CAPABILITY: u64 = 0x7767_0001;
 
 const HOPS: u64 = 64;
 const VIA: u64 = 65;
-const META: u64 = 66;
+const HEADERS: u64 = 66;
 const LABEL: u64 = 67;
 const LIFETIME: u64 = 68;
+const HEADER_TYPES: u64 = 69;
+const ORDERING_KEY: u64 = 70;
+const SEQUENCE: u64 = 71;
+const WRAPPED: u64 = 72;
 
-/// Longest source label, in bytes.
+const WRAPPED_VERSION: u64 = 1;
 const MAX_LABEL_BYTES: usize = 128;
+/// An extension list has at most 64 items.
+const MAX_FRAME_HEADERS: usize = 32;
+/// What a frame header of 16 KiB has left if all its other fields are full.
+const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
+/// MQTT's longest topic, with every byte escaped.
+const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
+const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_META_BYTES + (64 << 10);
 
-/// Writes headers for one route; what is the same for all of its messages is encoded once.
-#[derive(Debug, Default)]
-pub(super) struct Stamp {
-    base: OnceLock<Base>,
+/// The position of a transfer among those of one push sink.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Sequence {
+    /// A random ID of the sink.
+    pub(super) sender: u64,
+    /// Counts from 0, and starts again when the sink has no unconfirmed transfer.
+    pub(super) number: u64,
 }
 
-/// Keys 64, 65 and 67 of a message that came straight from a foreign session.
+/// A frame header, and the wrapped metadata that precedes the payload, if any.
 #[derive(Debug)]
-struct Base {
-    source: Option<(&'static str, Box<str>)>,
-    via: Via,
-    extensions: ExtensionsBuf,
-    /// Its headers, and the same keys with 66 among them: many sources say the same each time.
-    headers: (Meta, ExtensionsBuf),
+pub(super) struct Encoded {
+    pub(super) meta: TransferMeta,
+    pub(super) prefix: Option<Bytes>,
 }
 
-impl Stamp {
-    /// The header of a message on its way to weida, without its topic.
+impl Encoded {
+    /// Adds what a gateway needs to keep this message in order.
+    pub(super) fn order(&mut self, key: u64, sequence: Option<Sequence>) {
+        insert(&mut self.meta.extensions, ORDERING_KEY, key);
+        if let Some(Sequence { sender, number }) = sequence {
+            let items = vec![ExtensionItem::Uint(sender), ExtensionItem::Uint(number)];
+            insert(&mut self.meta.extensions, SEQUENCE, items);
+        }
+    }
+
+    /// Sets the fields that are wrapped if one of them does not fit the frame header.
+    fn set_fields(&mut self, topic: Option<String>, content_type: Option<&str>, headers: &Meta) {
+        let name = topic.as_deref().unwrap_or_default();
+        if name.len() <= MAX_TOPIC_BYTES
+            && content_type.is_none_or(|text| text.len() <= MAX_CONTENT_TYPE_BYTES)
+            && headers.len() <= MAX_FRAME_HEADERS
+            && headers.bytes() <= MAX_FRAME_HEADER_BYTES
+        {
+            self.meta.topic = topic;
+            self.meta.content_type = content_type.map(str::to_owned);
+            insert_headers(&mut self.meta.extensions, headers);
+            return;
+        }
+        self.prefix = Some(wrap(name, content_type, headers));
+        self.meta.topic = topic.as_deref().map(shorten);
+        self.meta.needs_capability = true;
+        insert(&mut self.meta.extensions, WRAPPED, WRAPPED_VERSION);
+    }
+}
+
+/// Encodes the messages of one route.
+#[derive(Debug)]
+pub(super) struct Encoder<'a> {
+    config: &'a RouteConfig,
+    /// The previous message's loop marks and session, with their encoding.
+    origin: (Via, Option<Arc<SessionRef>>, ExtensionsBuf),
+}
+
+impl<'a> Encoder<'a> {
+    pub(super) fn new(config: &'a RouteConfig) -> Self {
+        Self {
+            config,
+            origin: Default::default(),
+        }
+    }
+
+    /// Encodes everything but the payload.
     ///
     /// # Errors
-    /// What cannot be written into a header: more or longer entries than it takes.
-    pub(super) fn meta(&self, envelope: &Envelope) -> Result<TransferMeta, DropCause> {
+    /// Rejects a message that has no valid topic at the destination.
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<Encoded, Failure> {
+        let topic = self.topic(envelope)?;
         let trace = envelope.trace.as_deref();
-        let mut meta = TransferMeta {
-            content_type: envelope.content_type.as_deref().map(str::to_owned),
-            trace: trace.and_then(|it| TraceContext::parse_traceparent(&it.parent).ok()),
-            // One that is longer than the wire takes goes missing alone.
+        let meta = TransferMeta {
+            trace: trace.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok()),
+            // W3C Trace Context 3.3.1.5 lets a relay drop state beyond this size.
             tracestate: trace
-                .and_then(|it| it.state.clone())
+                .and_then(|trace| trace.state.clone())
                 .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
-            extensions: match &envelope.given_up {
-                None => self.keys(envelope, &envelope.meta)?,
-                Some(given_up) => {
-                    let mut headers = envelope.meta.clone();
-                    for (name, value) in given_up.headers("gateway.") {
-                        // Where the message's own headers take all the room they count more.
-                        let _: Result<(), MetaError> = headers.push(name, value);
-                    }
-                    self.keys(envelope, &headers)?
-                }
-            },
+            extensions: self.origin(envelope),
             ..TransferMeta::default()
         };
-        if let Some(at) = envelope.expires_at {
-            let left = at.saturating_duration_since(Instant::now());
-            // Rounded up: a message that still lives must not leave with a lifetime of 0.
-            let millis = u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
-            insert(&mut meta.extensions, LIFETIME, &uint(millis))?;
-        }
-        Ok(meta)
-    }
-
-    /// The header of an answer on its way back to weida. Headers that do not fit are left out: the answer itself counts.
-    pub(super) fn reply(&self, reply: &Reply) -> TransferMeta {
-        let mut meta = TransferMeta {
-            content_type: reply.content_type.as_deref().map(str::to_owned),
-            ..TransferMeta::default()
-        };
-        if !reply.meta.is_empty() {
-            let mut extensions = ExtensionsBuf::new();
-            if insert(&mut extensions, META, &list(&reply.meta)).is_ok() {
-                meta.extensions = extensions;
+        let mut encoded = Encoded { meta, prefix: None };
+        let mut headers = Cow::Borrowed(&envelope.meta);
+        if let Some(given_up) = &envelope.given_up {
+            for (name, value) in given_up.headers("gateway.") {
+                // At the size limit, the message's own headers take precedence.
+                let _: Result<(), _> = headers.to_mut().push(name, value);
             }
         }
-        meta
-    }
-
-    /// Keys 64 to 67.
-    fn keys(&self, envelope: &Envelope, headers: &Meta) -> Result<ExtensionsBuf, DropCause> {
-        let session = envelope.session.as_deref();
-        if let Some(base) = self.base.get()
-            && base.via == envelope.via
-            && is_from(base.source.as_ref(), session)
-        {
-            return match &base.headers {
-                (same, all) if same == headers => Ok(all.clone()),
-                _ => with_headers(&base.extensions, headers),
-            };
+        encoded.set_fields(Some(topic), envelope.content_type.as_deref(), &headers);
+        if let Some(at) = envelope.expires_at {
+            let left = at.saturating_duration_since(Instant::now());
+            // Rounded up, so that a live message does not arrive expired.
+            let millis = u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+            insert(&mut encoded.meta.extensions, LIFETIME, millis);
         }
-        let extensions = encode_base(&envelope.via, session)?;
-        let all = with_headers(&extensions, headers)?;
-        // Only the first shape is kept; it is the common one.
-        let _first = self.base.get_or_init(|| Base {
-            source: session.map(|it| (it.adapter, it.listener.as_ref().into())),
-            via: envelope.via.clone(),
-            extensions,
-            headers: (headers.clone(), all.clone()),
-        });
-        Ok(all)
+        Ok(encoded)
     }
-}
 
-fn with_headers(base: &ExtensionsBuf, headers: &Meta) -> Result<ExtensionsBuf, DropCause> {
-    let mut all = base.clone();
-    if !headers.is_empty() {
-        insert(&mut all, META, &list(headers))?;
-    }
-    Ok(all)
-}
-
-fn is_from(source: Option<&(&'static str, Box<str>)>, session: Option<&SessionRef>) -> bool {
-    match (source, session) {
-        (None, None) => true,
-        (Some((adapter, listener)), Some(session)) => {
-            *adapter == session.adapter && **listener == *session.listener
+    fn topic(&self, envelope: &Envelope) -> Result<String, Failure> {
+        let route = &self.config.route;
+        let topic = route
+            .destination_name(envelope, &ReservedNames::NONE)
+            .map_err(|rejected| Failure::dropped(rejected.cause, rejected.reason))?;
+        // The default is the frame header's limit, which does not apply between gateways.
+        let limit = match self.config.max_topic_bytes {
+            MAX_TOPIC_BYTES => MAX_WRAPPED_TOPIC_BYTES,
+            lowered => lowered,
+        };
+        if topic.len() > limit {
+            let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
+            return Err(Failure::dropped(DropCause::NameTooLong, reason));
         }
-        _ => false,
+        Ok(topic)
+    }
+
+    fn origin(&mut self, envelope: &Envelope) -> ExtensionsBuf {
+        let (via, session, extensions) = &mut self.origin;
+        if *via != envelope.via || listener(session) != listener(&envelope.session) {
+            *extensions = encode_origin(&envelope.via, listener(&envelope.session));
+            via.clone_from(&envelope.via);
+            session.clone_from(&envelope.session);
+        }
+        extensions.clone()
     }
 }
 
-fn encode_base(via: &Via, session: Option<&SessionRef>) -> Result<ExtensionsBuf, DropCause> {
+/// Encodes a reply's metadata.
+pub(super) fn encode_reply(reply: &Reply) -> Encoded {
+    let mut encoded = Encoded {
+        meta: TransferMeta::default(),
+        prefix: None,
+    };
+    encoded.set_fields(None, reply.content_type.as_deref(), &reply.meta);
+    encoded
+}
+
+/// Rejects a wrapped message whose destination is not a gateway.
+pub(super) fn needs_gateway(envelope: &Envelope) -> Failure {
+    let headers = &envelope.meta;
+    let (cause, what) = if headers.len() > MAX_FRAME_HEADERS {
+        let what = format!("{} headers (limit {MAX_FRAME_HEADERS})", headers.len());
+        (DropCause::MetaTooLarge, what)
+    } else if headers.bytes() > MAX_FRAME_HEADER_BYTES {
+        let bytes = headers.bytes();
+        let what = format!("{bytes} bytes of headers (limit {MAX_FRAME_HEADER_BYTES})");
+        (DropCause::MetaTooLarge, what)
+    } else {
+        let what = format!("a topic or content type of more than {MAX_TOPIC_BYTES} bytes");
+        (DropCause::NameTooLong, what)
+    };
+    let reason = format!("the message has {what}, which only a current gateway can receive");
+    Failure::dropped(cause, reason)
+}
+
+fn listener(session: &Option<Arc<SessionRef>>) -> Option<(&str, &str)> {
+    let session = session.as_deref()?;
+    Some((session.adapter, &session.listener))
+}
+
+fn encode_origin(via: &Via, listener: Option<(&str, &str)>) -> ExtensionsBuf {
     let mut extensions = ExtensionsBuf::new();
     if !via.is_empty() {
-        insert(&mut extensions, HOPS, &uint(via.len() as u64))?;
-        let ids = via
-            .as_slice()
-            .iter()
-            .map(|id| ExtensionItem::Bytes(&id.0))
-            .collect();
-        insert(&mut extensions, VIA, &ExtensionValue::List(ids))?;
+        insert(&mut extensions, HOPS, via.len() as u64);
+        let ids = via.as_slice().iter().map(|id| ExtensionItem::Bytes(&id.0));
+        insert(&mut extensions, VIA, ids.collect::<Vec<_>>());
     }
-    if let Some(session) = session {
-        let mut label = format!("{}/{}", session.adapter, session.listener);
-        if label.len() > MAX_LABEL_BYTES {
-            let cut = (0..=MAX_LABEL_BYTES)
-                .rev()
-                .find(|at| label.is_char_boundary(*at));
-            label.truncate(cut.unwrap_or(0));
+    if let Some((protocol, name)) = listener {
+        let mut label = format!("{protocol}/{name}");
+        while label.len() > MAX_LABEL_BYTES {
+            label.pop();
         }
-        insert(
-            &mut extensions,
-            LABEL,
-            &ExtensionValue::Item(ExtensionItem::Text(&label)),
-        )?;
+        insert(&mut extensions, LABEL, label.as_str());
     }
-    Ok(extensions)
-}
-
-fn insert(
-    extensions: &mut ExtensionsBuf,
-    key: u64,
-    value: &ExtensionValue<'_>,
-) -> Result<(), DropCause> {
     extensions
-        .insert(key, value)
-        .map_err(|_over| DropCause::MetaTooLarge)
 }
 
-fn list(meta: &Meta) -> ExtensionValue<'_> {
+fn insert_headers(extensions: &mut ExtensionsBuf, headers: &Meta) {
+    if headers.is_empty() {
+        return;
+    }
     let texts = |(name, value)| [ExtensionItem::Text(name), ExtensionItem::Text(value)];
-    ExtensionValue::List(meta.iter().flat_map(texts).collect())
+    let items: Vec<_> = headers.iter().flat_map(texts).collect();
+    insert(extensions, HEADERS, items);
+    let codes = || headers.iter_typed().map(|(_, _, kind)| kind.code());
+    if codes().any(|code| code != HeaderType::TEXT.code()) {
+        insert(extensions, HEADER_TYPES, &*codes().collect::<Vec<_>>());
+    }
 }
 
-const fn uint(value: u64) -> ExtensionValue<'static> {
-    ExtensionValue::Item(ExtensionItem::Uint(value))
+fn insert<'a>(extensions: &mut ExtensionsBuf, key: u64, value: impl Into<ExtensionValue<'a>>) {
+    let inserted = extensions.insert(key, &value.into());
+    inserted.expect("each key is set once, and lists are within their limit");
 }
 
-/// What a weida header says about a message that comes in.
-#[derive(Debug, Default)]
-pub(super) struct Described {
-    /// `None` when the sender gave none.
-    pub(super) topic: Option<Topic>,
-    pub(super) content_type: Option<Box<str>>,
-    pub(super) trace: Option<Box<Trace>>,
-    pub(super) expires_at: Option<Instant>,
-    pub(super) meta: Meta,
-    pub(super) via: Via,
-    /// Reserved names that were removed.
-    pub(super) removed: usize,
+/// Returns a topic that fits the frame header, against which a publisher matches its subscribers'
+/// filters. Segments that do not fit are replaced, so that wildcards still match them.
+fn shorten(topic: &str) -> String {
+    if topic.len() <= MAX_TOPIC_BYTES {
+        return topic.to_owned();
+    }
+    let mut segments_left = topic.split('.').count();
+    let mut short = String::new();
+    for segment in topic.split('.') {
+        segments_left -= 1;
+        let reserved = (2 * segments_left).min(MAX_TOPIC_BYTES / 2);
+        let fits = short.len() + segment.len() + reserved <= MAX_TOPIC_BYTES;
+        short.push_str(if fits { segment } else { "%" });
+        if segments_left == 0 || short.len() >= MAX_TOPIC_BYTES - 1 {
+            break;
+        }
+        short.push('.');
+    }
+    short
 }
 
-/// Reads a header. Everything in it is the sender's claim; nothing here decides who it is [weida S8-2].
-///
-/// # Errors
-/// The cause under which the message is refused. A key of ours in a shape we never write counts as absent.
-pub(super) fn describe(meta: &IncomingMeta, now: Instant) -> Result<Described, DropCause> {
-    let mut described = Described {
-        topic: match meta.topic.as_deref() {
-            Some(topic) => Some(Topic::try_from(topic).map_err(|_long| DropCause::NameTooLong)?),
-            None => None,
-        },
-        content_type: meta.content_type.as_deref().map(Into::into),
-        trace: meta.trace.map(|trace| {
+fn wrap(topic: &str, content_type: Option<&str>, headers: &Meta) -> Bytes {
+    fn put_text(out: &mut Vec<u8>, text: &str) {
+        out.put_u32(text.len() as u32);
+        out.put_slice(text.as_bytes());
+    }
+    let mut out = Vec::new();
+    put_text(&mut out, topic);
+    out.put_u8(content_type.is_some().into());
+    put_text(&mut out, content_type.unwrap_or_default());
+    out.put_u32(headers.len() as u32);
+    for (name, value, kind) in headers.iter_typed() {
+        out.put_u8(kind.code());
+        put_text(&mut out, name);
+        put_text(&mut out, value);
+    }
+    out.into()
+}
+
+/// Returns the hash of the sender's ordering key.
+pub(super) fn ordering_key(meta: &IncomingMeta) -> Option<u64> {
+    meta.extension(ORDERING_KEY)?.as_uint()
+}
+
+/// Returns the position of a transfer whose sender resends it until it is reported.
+pub(super) fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
+    match *meta.extension(SEQUENCE)?.as_list()? {
+        [ExtensionItem::Uint(sender), ExtensionItem::Uint(number)] => {
+            Some(Sequence { sender, number })
+        }
+        _ => None,
+    }
+}
+
+/// Returns how many bytes of wrapped metadata may precede the payload.
+pub(super) fn max_prefix_bytes(meta: &IncomingMeta) -> usize {
+    meta.extension(WRAPPED).map_or(0, |_| MAX_PREFIX_BYTES)
+}
+
+/// A received message.
+#[derive(Debug)]
+pub(super) struct Decoded {
+    pub(super) envelope: Envelope,
+    /// The number of headers that were removed because their names are reserved.
+    pub(super) reserved_names: usize,
+}
+
+impl Decoded {
+    /// Decodes the frame header. An extension key with an unexpected shape counts as absent.
+    pub(super) fn new(meta: &IncomingMeta, now: Instant) -> Self {
+        let topic = Topic::new(&WEIDA, meta.topic.as_deref().unwrap_or_default());
+        let mut envelope = Envelope::new(topic, Bytes::new(), now);
+        envelope.peer = meta.peer;
+        envelope.content_type = meta.content_type.as_deref().map(Into::into);
+        envelope.trace = meta.trace.map(|trace| {
             Box::new(Trace {
                 parent: trace.to_traceparent(),
                 state: meta.tracestate.clone(),
             })
-        }),
-        ..Described::default()
-    };
-    if let Some(ExtensionValue::List(ids)) = meta.extension(VIA) {
-        let id = |item| match item {
-            ExtensionItem::Bytes(bytes) => <[u8; 8]>::try_from(bytes).ok().map(GatewayId),
-            _ => None,
-        };
-        // Whether it passes is decided in the route, where it is counted.
-        described.via = Via::claimed(ids.into_iter().filter_map(id));
-    }
-    if let Some(ExtensionValue::List(items)) = meta.extension(META) {
-        for pair in items.chunks_exact(2) {
-            let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair else {
-                continue;
-            };
-            if is_reserved(name, Toward::Foreign) {
-                described.removed += 1;
-                continue;
-            }
-            described
-                .meta
-                .push(*name, *value)
-                .map_err(|_over| DropCause::MetaTooLarge)?;
+        });
+        if let Some(millis) = meta.extension(LIFETIME).and_then(|value| value.as_uint()) {
+            envelope.expires_at = now.checked_add(Duration::from_millis(millis));
         }
+        // A peer that proved a key was dialled or granted by the operator. An anonymous one is an
+        // ordinary client, whose loop marks are not trusted.
+        if meta.peer.is_some()
+            && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
+        {
+            envelope.via = Via::claimed(ids.into_iter().filter_map(|item| match item {
+                ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
+                ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
+            }));
+        }
+        let mut decoded = Self {
+            envelope,
+            reserved_names: 0,
+        };
+        if let Some(ExtensionValue::List(items)) = meta.extension(HEADERS) {
+            let codes = meta
+                .extension(HEADER_TYPES)
+                .and_then(|value| value.as_bytes());
+            let codes = codes
+                .unwrap_or_default()
+                .iter()
+                .chain(std::iter::repeat(&0));
+            for (pair, code) in items.chunks_exact(2).zip(codes) {
+                if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
+                    // A frame header is far smaller than the limit for headers.
+                    let _: Option<()> = decoded.push_header(name, value, *code);
+                }
+            }
+        }
+        decoded
     }
-    if let Some(ExtensionValue::Item(ExtensionItem::Uint(millis))) = meta.extension(LIFETIME) {
-        described.expires_at = now.checked_add(Duration::from_millis(millis));
+
+    /// Sets the payload from the transfer's bytes, and unwraps the metadata in front of it.
+    ///
+    /// Returns `None` if that metadata is malformed or has an unknown version.
+    #[must_use]
+    pub(super) fn set_payload(&mut self, meta: &IncomingMeta, bytes: Bytes) -> Option<()> {
+        self.envelope.payload = bytes;
+        let Some(version) = meta.extension(WRAPPED) else {
+            return Some(());
+        };
+        version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
+        let bytes = self.envelope.payload.clone();
+        let mut input = Input(&bytes);
+        let topic = input
+            .text()
+            .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
+        self.envelope.topic = Topic::new(&WEIDA, topic);
+        let (has_content_type, content_type) = (input.byte()? != 0, input.text()?);
+        self.envelope.content_type = has_content_type.then(|| content_type.into());
+        for _ in 0..input.number()? {
+            let (code, name, value) = (input.byte()?, input.text()?, input.text()?);
+            self.push_header(name, value, code)?;
+        }
+        self.envelope.payload = bytes.slice_ref(input.0);
+        Some(())
     }
-    Ok(described)
+
+    fn push_header(&mut self, name: &str, value: &str, code: u8) -> Option<()> {
+        if is_reserved(name, Toward::Foreign) {
+            self.reserved_names += 1;
+            return Some(());
+        }
+        let kind = HeaderType::from_code(code);
+        self.envelope.meta.push_typed(name, value, kind).ok()
+    }
+}
+
+/// The unread part of a wrapped transfer.
+struct Input<'a>(&'a [u8]);
+
+impl<'a> Input<'a> {
+    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(bytes)?;
+        self.0 = rest;
+        Some(taken)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.take(1)?.first().copied()
+    }
+
+    fn number(&mut self) -> Option<usize> {
+        Some(u32::from_be_bytes(self.take(4)?.try_into().ok()?) as usize)
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        let bytes = self.number()?;
+        std::str::from_utf8(self.take(bytes)?).ok()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use weida_bridge::RouteId;
-
     use super::*;
 
     #[test]
-    fn no_message_gets_the_headers_of_the_first_one() {
-        let used = Stamp::default();
-        for value in [Some("1"), Some("1"), Some("2"), None, Some("1")] {
-            let route = RouteId::new("r");
-            let mut envelope = Envelope::new(route, Topic::default(), Bytes::new(), Instant::now());
-            if let Some(value) = value {
-                envelope.meta.push("name", value).unwrap();
-            }
-            let keys = |stamp: &Stamp| stamp.meta(&envelope).unwrap().extensions;
-            assert_eq!(keys(&used), keys(&Stamp::default()), "{value:?}");
+    fn shortened_topic_fits_and_matches_wildcard_filters() {
+        let long = "x".repeat(300);
+        assert_eq!(shorten(&format!("plant.{long}.temp")), "plant.%.temp");
+        for topic in [long, "ab.".repeat(200), ".".repeat(600), "ä.".repeat(90)] {
+            assert!(shorten(&topic).len() <= MAX_TOPIC_BYTES, "{topic}");
         }
+        assert!(shorten(&"ab.".repeat(200)).starts_with("ab.ab.ab."));
+        let fits = "a.".repeat(128);
+        assert_eq!(shorten(&fits), fits);
+    }
+
+    #[test]
+    fn wrapped_metadata_has_the_documented_layout() {
+        let mut headers = Meta::new();
+        let kind = HeaderType::from_code(b'I');
+        headers.push_typed("n", "7", kind).unwrap();
+        let expected = b"\0\0\0\x01t\x01\0\0\0\x03a/b\0\0\0\x01I\0\0\0\x01n\0\0\0\x017";
+        assert_eq!(wrap("t", Some("a/b"), &headers), expected[..]);
     }
 }

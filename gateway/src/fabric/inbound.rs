@@ -1,98 +1,75 @@
-//! One weida transfer becomes one envelope: who sent it, what its header says, the whole payload within a cap.
-//!
-//! Unless it is streamed (`streamed.rs`), a payload is collected here, up to the route's
-//! `max_message_bytes` and within [`COLLECT_TIME`] [weida BR-13]. What is refused is refused before it is read where
-//! that is possible: a peer hears of a stop for certain only while it is still writing [weida TX-6].
+//! Reads the payloads of incoming weida transfers, and turns them into messages.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::Instant;
-use tracing::{debug, info};
-use weida::{IncomingMeta, IncomingTransfer};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::info;
+use weida::{ConnectionId, IncomingTransfer};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Captures, Claim, DropCause, Envelope, WEIDA};
-use weida_core::Topic;
+use weida_bridge::{BoxFuture, Claim, DropCause, Envelope, WEIDA};
 
-use super::extension::{Described, describe};
+use super::extension::{Decoded, max_prefix_bytes};
 use crate::grants::{Proved, WeidaGrants};
 use crate::route::RouteHandle;
 
-/// How long a payload may take to arrive, so that stalled senders cannot hold a route's places for ever.
-pub(super) const COLLECT_TIME: Duration = Duration::from_secs(30);
-/// Payload bytes taken from a stream at once.
+/// The most payloads that one source reads at once.
+const MAX_READING: usize = 64;
+/// A sender that takes longer than [`STALL_TIME`] for this many bytes has stalled.
+const STALL_BYTES: usize = 4 << 10;
+const STALL_TIME: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Why a transfer is not taken. It is stopped with REJECTED by dropping it.
+/// Why a transfer did not become a message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Refused {
-    /// Its header names nothing that the route's destination can be called.
-    BadName,
-    /// Its topic holds characters that foreign clients close their connection over.
-    BadTopic,
-    /// Its header carries more than crosses a route, or a mark that cannot be used.
-    Header(DropCause),
-    /// Larger than the route takes.
+pub(super) enum ReadError {
     TooLarge,
-    /// It broke off, or took too long.
+    /// The wrapped metadata is invalid.
+    Malformed,
+    /// The sender reset the stream, or the connection ended.
     Incomplete,
+    Stalled,
 }
 
-impl Refused {
-    const fn cause(self) -> RefusedCause {
+impl ReadError {
+    pub(super) const fn reason(self) -> &'static str {
         match self {
-            Self::BadName | Self::BadTopic => RefusedCause::BadName,
-            Self::Header(DropCause::NameTooLong) => RefusedCause::NameTooLong,
-            Self::Header(DropCause::MetaTooLarge) => RefusedCause::MetaTooLarge,
-            Self::Header(_) | Self::Incomplete => RefusedCause::Malformed,
-            Self::TooLarge => RefusedCause::TooLarge,
-        }
-    }
-
-    const fn reason(self) -> &'static str {
-        match self {
-            Self::BadName => "the message has no topic, but the route's destination requires one",
-            Self::BadTopic => {
-                "the topic contains control characters, which make MQTT clients disconnect"
-            }
-            Self::Header(_) => "a header cannot be forwarded",
             Self::TooLarge => "the payload exceeds the size limit of the route or listener",
-            Self::Incomplete => "the payload was incomplete or timed out",
+            Self::Malformed => "the metadata in front of the payload is malformed",
+            Self::Incomplete => "the payload is incomplete",
+            Self::Stalled => "the sender stalled in the middle of the payload",
         }
     }
 
-    /// How a copy is counted that was lost for this.
-    const fn drop_cause(self) -> DropCause {
+    pub(super) const fn cause(self) -> DropCause {
         match self {
-            Self::BadName | Self::BadTopic => DropCause::BadName,
-            Self::Header(cause) => cause,
             Self::TooLarge => DropCause::TooLarge,
-            Self::Incomplete => DropCause::BadPayload,
+            Self::Malformed | Self::Incomplete | Self::Stalled => DropCause::BadPayload,
         }
     }
 
-    /// Counts a copy of a remote publisher that the route asked for and cannot take. Nobody hears of a refused copy, so it
-    /// is a loss of the route.
-    pub(super) fn lose(self, route: &RouteHandle, payload_bytes: usize) {
-        route.parts().ledger.lost(payload_bytes, self.drop_cause());
-        debug!(route = %route.id(), reason = self.reason(), "dropped message from weida publisher");
-    }
-
-    /// Counts it at the listener and says whose transfer it was and why. The peer hears it too, so it was no message of the
-    /// route.
-    pub(super) fn tell(
+    /// Counts and logs the refusal of a transfer at a listener.
+    pub(super) fn record(
         self,
         route: &RouteHandle,
         grants: &WeidaGrants,
         transfer: &IncomingTransfer,
     ) {
-        route.parts().stats.refused(self.cause());
-        grants.refusals().count(RefusedOp::Publish, self.cause());
+        let cause = match self {
+            Self::TooLarge => RefusedCause::TooLarge,
+            Self::Malformed | Self::Incomplete | Self::Stalled => RefusedCause::Malformed,
+        };
+        route.stats().refused(cause);
+        grants.refusals().count(RefusedOp::Publish, cause);
         info!(
             code = "WEI002",
             route = %route.id(),
             listener = grants.refusals().listener(),
-            cause = self.cause().as_str(),
+            cause = cause.as_str(),
             reason = self.reason(),
             topic = transfer.meta().topic.as_deref().map(Claim).map(tracing::field::debug),
             peer = %Proved::by(transfer.meta().peer.as_ref()),
@@ -102,126 +79,187 @@ impl Refused {
     }
 }
 
-/// Reads a header and judges it for one route, before the payload is read.
-pub(super) fn judge(
-    route: &RouteHandle,
-    meta: &IncomingMeta,
-    now: Instant,
-    max_bytes: usize,
-) -> Result<Described, Refused> {
-    let described = describe(meta, now).map_err(Refused::Header)?;
-    admit(route, &described, meta.content_len, max_bytes)?;
-    Ok(described)
+/// A transfer that has been read.
+pub(super) struct Received<T> {
+    /// Dropping it stops the stream if it was not read to its end.
+    pub(super) transfer: IncomingTransfer,
+    /// The message, or as much of it as is known if there is an `error`.
+    pub(super) decoded: Decoded,
+    pub(super) error: Option<ReadError>,
+    /// The size of the transfer, including wrapped metadata.
+    pub(super) bytes: u64,
+    pub(super) context: T,
 }
 
-/// Whether one route takes what this header describes.
-pub(super) fn admit(
-    route: &RouteHandle,
-    described: &Described,
-    content_len: Option<u64>,
-    max_bytes: usize,
-) -> Result<(), Refused> {
-    if described.removed > 0 {
-        route.parts().stats.reserved_name(described.removed);
-    }
-    let named = described
-        .topic
-        .as_ref()
-        .is_some_and(|topic| !topic.as_str().is_empty());
-    if !named {
-        // Absent is the empty topic; whether that will do is up to the destination's template.
-        let nothing = Captures::new(&WEIDA, "#", "").meta(&described.meta);
-        if route.config().route.topic.render(&nothing).is_err() {
-            return Err(Refused::BadName);
+/// Reads payloads concurrently, and yields those with the same key in the order they were started.
+pub(super) struct PayloadReader<T> {
+    reading: FuturesUnordered<BoxFuture<'static, Received<T>>>,
+    /// For each key, a channel that closes when its latest transfer has been yielded.
+    latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
+}
+
+impl<T> Default for PayloadReader<T> {
+    fn default() -> Self {
+        Self {
+            reading: FuturesUnordered::new(),
+            latest: HashMap::new(),
         }
-    } else if let Some(topic) = described.topic.as_ref().map(Topic::as_str)
-        && !topic.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-        && !can_be_spelled(route, topic, described)
-    {
-        return Err(Refused::BadTopic);
-    }
-    if content_len.is_some_and(|bytes| bytes > max_bytes as u64) {
-        return Err(Refused::TooLarge);
-    }
-    Ok(())
-}
-
-/// Whether foreign clients can be sent what a topic with unusual characters becomes. Only such topics are rendered here, ahead of
-/// the payload; the adapter judges every one.
-fn can_be_spelled(route: &RouteHandle, topic: &str, described: &Described) -> bool {
-    let captures = Captures::new(&WEIDA, "#", topic).meta(&described.meta);
-    // What cannot be rendered without the route's filter is left to the adapter.
-    let rendered = route.config().route.topic.render(&captures);
-    let told = route.config().to.foreign();
-    rendered.map_or(true, |name| told.is_none_or(|it| it.can_be_told(&name)))
-}
-
-/// Reads the payload, up to `max_bytes`, and builds the envelope of `route`.
-///
-/// # Cancel safety
-/// Dropped midway, the transfer is stopped with REJECTED.
-pub(super) async fn collect(
-    route: &RouteHandle,
-    described: Described,
-    transfer: &mut IncomingTransfer,
-    received_at: Instant,
-    max_bytes: usize,
-) -> Result<Envelope, Refused> {
-    let payload = tokio::time::timeout(COLLECT_TIME, read(transfer, max_bytes))
-        .await
-        .map_err(|_elapsed| Refused::Incomplete)??;
-    Ok(envelope(route, described, transfer, payload, received_at))
-}
-
-/// The envelope of `route` with what a transfer's header says.
-pub(super) fn envelope(
-    route: &RouteHandle,
-    described: Described,
-    transfer: &IncomingTransfer,
-    payload: Bytes,
-    received_at: Instant,
-) -> Envelope {
-    let empty = || Topic::try_from("").unwrap_or_default();
-    let topic = described.topic.unwrap_or_else(empty);
-    let mut envelope = Envelope::new(route.id().clone(), topic, payload, received_at);
-    envelope.content_type = described.content_type;
-    envelope.trace = described.trace;
-    envelope.expires_at = described.expires_at;
-    envelope.meta = described.meta;
-    envelope.via = described.via;
-    envelope.peer = transfer.meta().peer;
-    note_spelling(route, &envelope);
-    envelope
-}
-
-/// Counts a topic that the foreign side cannot spell as it came: it would come back spelled otherwise [mqtt 10].
-pub(super) fn note_spelling(route: &RouteHandle, envelope: &Envelope) {
-    if !WEIDA.is_canonical(envelope.topic.as_str()) {
-        route.parts().stats.respelled();
     }
 }
 
-/// The whole payload: no copy when it arrived in one piece, one copy otherwise.
-async fn read(transfer: &mut IncomingTransfer, max_bytes: usize) -> Result<Bytes, Refused> {
-    let broken = |_error| Refused::Incomplete;
-    let mut whole = Bytes::new();
-    let mut pieces = BytesMut::new();
-    while let Some(piece) = transfer.read_chunk(CHUNK_BYTES).await.map_err(broken)? {
-        if whole.len() + pieces.len() + piece.len() > max_bytes {
-            return Err(Refused::TooLarge);
+impl<T: Send + 'static> PayloadReader<T> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.reading.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.reading.len() >= MAX_READING
+    }
+
+    /// Starts to read a transfer, and returns it at once if it is complete and next in order.
+    pub(super) fn start(
+        &mut self,
+        transfer: IncomingTransfer,
+        key: Option<u64>,
+        max_bytes: usize,
+        received_at: Instant,
+        context: T,
+    ) -> Option<Received<T>> {
+        let key = key.map(|key| (transfer.connection(), key));
+        let previous = key.and_then(|key| self.latest.remove(&key));
+        let previous = previous.and_then(|mut closed| is_open(&mut closed).then_some(closed));
+        let mut payload = Payload::new(transfer, max_bytes);
+        let ended = payload.read(usize::MAX).now_or_never();
+        if let (Some(result), None) = (ended, &previous) {
+            return Some(payload.finish(result, received_at, context));
         }
-        if whole.is_empty() && pieces.is_empty() {
-            whole = piece;
-        } else {
-            if pieces.is_empty() {
-                pieces = BytesMut::from(&*std::mem::take(&mut whole));
+        let (yielded, closed) = oneshot::channel();
+        if let Some(key) = key {
+            if self.latest.len() >= 2 * MAX_READING {
+                self.latest.retain(|_, closed| is_open(closed));
             }
-            pieces.extend_from_slice(&piece);
+            self.latest.insert(key, closed);
+        }
+        self.reading.push(Box::pin(async move {
+            let _yielded = yielded;
+            let result = match ended {
+                Some(result) => result,
+                None => payload.read_unless_stalled().await,
+            };
+            if let Some(previous) = previous {
+                let _closed = previous.await;
+            }
+            payload.finish(result, received_at, context)
+        }));
+        None
+    }
+
+    /// Returns the next transfer that has been read, or `None` if none is being read.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Received<T>> {
+        self.reading.next().await
+    }
+}
+
+fn is_open(channel: &mut oneshot::Receiver<()>) -> bool {
+    channel.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+}
+
+/// A payload that is being read. It is copied only if it arrives in several chunks.
+struct Payload {
+    transfer: IncomingTransfer,
+    max_bytes: usize,
+    /// `max_bytes` plus the room for wrapped metadata.
+    max_transfer_bytes: usize,
+    first: Bytes,
+    joined: BytesMut,
+    is_complete: bool,
+}
+
+impl Payload {
+    fn new(transfer: IncomingTransfer, max_bytes: usize) -> Self {
+        Self {
+            max_transfer_bytes: max_bytes.saturating_add(max_prefix_bytes(transfer.meta())),
+            transfer,
+            max_bytes,
+            first: Bytes::new(),
+            joined: BytesMut::new(),
+            is_complete: false,
         }
     }
-    Ok(if pieces.is_empty() {
-        whole
-    } else {
-        pieces.freeze()
-    })
+
+    fn len(&self) -> usize {
+        self.first.len() + self.joined.len()
+    }
+
+    /// Reads until the payload ends or has `until_bytes`. This method is cancel safe.
+    async fn read(&mut self, until_bytes: usize) -> Result<(), ReadError> {
+        let announced = self.transfer.meta().content_len;
+        if announced.is_some_and(|bytes| bytes > self.max_transfer_bytes as u64) {
+            return Err(ReadError::TooLarge);
+        }
+        while self.len() < until_bytes {
+            let chunk = self.transfer.read_chunk(CHUNK_BYTES).await;
+            let Some(chunk) = chunk.map_err(|_| ReadError::Incomplete)? else {
+                self.is_complete = true;
+                break;
+            };
+            if self.len() + chunk.len() > self.max_transfer_bytes {
+                return Err(ReadError::TooLarge);
+            }
+            if self.len() == 0 {
+                self.first = chunk;
+            } else {
+                self.joined
+                    .extend_from_slice(&std::mem::take(&mut self.first));
+                self.joined.extend_from_slice(&chunk);
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_unless_stalled(&mut self) -> Result<(), ReadError> {
+        while !self.is_complete {
+            let step = timeout(STALL_TIME, self.read(self.len() + STALL_BYTES));
+            step.await.map_err(|_| ReadError::Stalled)??;
+        }
+        Ok(())
+    }
+
+    fn finish<T>(self, result: Result<(), ReadError>, now: Instant, context: T) -> Received<T> {
+        let (meta, bytes) = (self.transfer.meta(), self.len() as u64);
+        let mut decoded = Decoded::new(meta, now);
+        let result = result.and_then(|()| {
+            let bytes = match self.joined.is_empty() {
+                true => self.first,
+                false => self.joined.freeze(),
+            };
+            decoded
+                .set_payload(meta, bytes)
+                .ok_or(ReadError::Malformed)?;
+            match decoded.envelope.payload.len() > self.max_bytes {
+                true => Err(ReadError::TooLarge),
+                false => Ok(()),
+            }
+        });
+        Received {
+            transfer: self.transfer,
+            decoded,
+            error: result.err(),
+            bytes,
+            context,
+        }
+    }
+}
+
+/// Updates the statistics of `route` for a message that enters it.
+pub(super) fn count(route: &RouteHandle, envelope: &Envelope, reserved_names: usize) {
+    if reserved_names > 0 {
+        route.stats().reserved_name(reserved_names);
+    }
+    if !WEIDA.is_canonical(envelope.topic.as_str()) {
+        route.stats().respelled();
+    }
 }

@@ -1,18 +1,16 @@
-//! The fabric: routes between what adapters hand over and the weida runtime (`gateway.md` 2.3, [weida 7.6]).
+//! Builds the routes of a configuration and connects their weida ends.
 //!
-//! | Pattern | Form | Gateway |
+//! | Weida end | Address | The gateway |
 //! | --- | --- | --- |
-//! | to: publish | path | binds one publisher per path and weida listener; routes share it |
-//! | to: push, request | URL | dials, keeps dialled |
-//! | from: subscribe | URL | dials; routes with one URL share the subscriber |
+//! | to: publish | path | binds one publisher per path and listener, shared by routes |
+//! | to: push, request | URL | dials and stays connected |
+//! | from: subscribe | URL | dials; routes with the same URL share the subscriber |
 //! | from: pull, reply | path | binds on every weida listener |
 //!
-//! A route between two foreign ends touches no weida endpoint: the same stack ends in the other adapter's queue.
-//!
-//! Each weida listener is a namespace of its own, so that its grants are its own and the path it was reached at is known.
+//! Adapters get the other ends through the [`Fabric`] trait. Each weida listener is a separate
+//! namespace with its own grants.
 
 mod companion;
-mod deliver;
 mod demand;
 mod dial;
 mod draft;
@@ -22,53 +20,43 @@ mod extension;
 mod inbound;
 mod outbound;
 mod pump;
-mod refusing;
-mod relay;
-mod seam;
 mod streamed;
 mod table;
 mod turns;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::future::ready;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tower::util::MapResponse;
 use weida::{Admission, ClientTls, Publisher, Runtime};
-use weida_bridge::fabric::{RouteFuture, deliveries};
+use weida_bridge::engine::{Rate, RateLimiter};
 use weida_bridge::metrics::RefusedCause;
 use weida_bridge::roster::Roster;
 use weida_bridge::{
-    AckOn, Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, FabricErrorKind,
-    GatewayId, Ledger, Pattern, Pressure, Reach, Refusal, RouteId, RouteService, Scope, TurnedAway,
+    Fabric, FabricError, GatewayId, Pattern, Pressure, Refusal, RouteId, Scope, SinkHandle,
+    SourceHandle, TurnedAway,
 };
 use weida_core::Filter;
 
 use self::companion::Companion;
-use self::deliver::DeliverFoot;
 use self::demand::Demand;
-use self::dial::{Watchers, keep_dialled};
+use self::dial::{Link, keep_dialled};
 use self::draft::unless;
 pub use self::draft::{Draft, Retired};
 use self::endpoints::Held;
-use self::extension::Stamp;
-use self::outbound::{PublishFoot, PushFoot, Pushing, RefusalWatch, RequestFoot};
+pub use self::extension::CAPABILITY;
+use self::outbound::{PublishSink, PushSink, RequestSink};
 use self::pump::{Feed, PullPump, ReplyPump, SubscribePump};
-use self::relay::Relay;
 use self::table::{Dialled, Endpoint, Entry, Feeding, Table};
 use crate::config::valid::{
-    Config, End, ForeignEnd, RouteConfig, RouteRate, WeidaEnd, WeidaListen,
+    Config, DEAD_SUFFIX, DeadLetterTo, End, ForeignEnd, RouteConfig, WeidaEnd, WeidaListen,
 };
 use crate::grants::{RefusalDesk, WeidaGrants};
 use crate::kept::Kept;
-use crate::policy;
-use crate::policy::rate::{Member, Pace};
-use crate::route::RouteHandle;
-use crate::traces::{Recorder, Tracer};
+use crate::route::{RouteHandle, RouteShared};
+use crate::traces::Tracer;
 
 /// One weida listener before it is bound: its namespace and who may use it.
 #[derive(Clone, Debug)]
@@ -111,9 +99,18 @@ struct Ground {
     /// Hears of messages that are sampled.
     tracer: Arc<Tracer>,
     /// By tenant.
-    paces: HashMap<Arc<str>, Arc<Pace>>,
+    rates: HashMap<Arc<str>, Arc<RateLimiter>>,
+    own: GatewayId,
+    /// Every route that this process has had, by name and whether it carries requests. A route that
+    /// is removed and added again continues with the same spool and counters.
+    known: Mutex<HashMap<(RouteId, bool), Known>>,
     /// Paths at which something is published here, under the configuration in force.
     published: Arc<ArcSwap<Vec<String>>>,
+}
+
+struct Known {
+    route: Arc<RouteShared>,
+    is_started: bool,
 }
 
 type Task = Box<dyn FnOnce(&mut Scope, &mut Scope) + Send>;
@@ -153,7 +150,9 @@ impl GatewayFabric {
             kept,
             desk: RefusalDesk::default(),
             tracer: Arc::default(),
-            paces: paces(config),
+            rates: tenant_rates(config),
+            own,
+            known: Mutex::default(),
             published: Arc::default(),
         };
         let listeners = config.weida_listeners();
@@ -162,17 +161,15 @@ impl GatewayFabric {
             .collect();
         let mut builder = Builder::new(&ground, &sides, None);
         for route in &config.routes {
-            builder.add(ground.handle(route, own))?;
+            builder.add(ground.handle(route))?;
         }
         for ((name, listen), side) in config.weida_listeners().zip(&sides) {
             if let Some(path) = &listen.companion {
                 builder.companion(name, side, path)?;
             }
         }
-        let (table, tasks) = builder.finish()?;
-        ground.share(&table);
-        table.join_letters();
-        ground.published.store(Arc::new(table.published()));
+        let (table, mut tasks) = builder.finish();
+        tasks.extend(ground.activate(config, &table, None));
         Ok(Arc::new(Self {
             ground,
             sides,
@@ -197,6 +194,22 @@ impl GatewayFabric {
     pub fn routes(&self) -> Vec<Arc<RouteHandle>> {
         let table = self.table.load();
         table.all().map(|(handle, _)| Arc::clone(handle)).collect()
+    }
+
+    /// Returns the name and message count of each spool that has no route.
+    #[must_use]
+    pub fn orphaned_spools(&self) -> Vec<(String, u64)> {
+        let table = self.table.load();
+        let kept = self.ground.kept.as_deref();
+        let mut spools = kept.map_or_else(Vec::new, Kept::unopened_spools);
+        for ((id, _), known) in self.ground.known().iter() {
+            let active = table.route(id).map(|(handle, _)| handle.shared());
+            if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
+                let messages = known.route.engine().counters().spooled;
+                spools.extend((messages > 0).then(|| (id.to_string(), messages)));
+            }
+        }
+        spools
     }
 
     /// What records the spans of its routes.
@@ -231,47 +244,65 @@ impl Ground {
         }
     }
 
-    /// Gives each route its tenant's part of the store.
-    fn share(&self, table: &Table) {
-        let Some(kept) = &self.kept else { return };
-        for (handle, _) in table.all() {
-            kept.belongs(handle.id(), handle.config().tenant.as_ref());
-        }
+    fn known(&self) -> MutexGuard<'_, HashMap<(RouteId, bool), Known>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A route that has not moved anything yet.
-    fn handle(&self, route: &RouteConfig, own: GatewayId) -> Arc<RouteHandle> {
-        let (cut, kept) = (self.cut.child_token(), self.kept.as_deref());
-        RouteHandle::new(route.clone(), own, cut, Instant::now(), kept)
+    /// Prepares a configuration of a route.
+    fn handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
+        let key = (config.route.id.clone(), config.route.is_request);
+        let mut known = self.known();
+        let known = known.entry(key).or_insert_with(|| Known {
+            route: RouteShared::new(config, self.kept.as_deref()),
+            is_started: false,
+        });
+        let tenant = config.route.tenant.as_ref();
+        let rate = tenant.and_then(|tenant| self.rates.get(tenant)).cloned();
+        RouteHandle::new(config.clone(), Arc::clone(&known.route), rate)
+    }
+
+    /// Activates the routes of `table` that are not in `before`, and returns the tasks of those that
+    /// have never run.
+    fn activate(&self, config: &Config, table: &Table, before: Option<&Table>) -> Vec<Task> {
+        self.published.store(Arc::new(table.published()));
+        let mut tasks = Vec::<Task>::new();
+        for (handle, _) in table.all() {
+            let (id, route) = (handle.id(), handle.config());
+            if let Some(kept) = &self.kept {
+                kept.belongs(id, route.route.tenant.as_ref());
+            }
+            let forwards = route.dead_letter.to == DeadLetterTo::Route;
+            let carrier = table.route(&RouteId::new(&format!("{id}{DEAD_SUFFIX}")));
+            let carrier = carrier.filter(|_| forwards).map(|(carrier, _)| &**carrier);
+            handle.link(&config.routes, self.own, &self.tracer, carrier);
+            let old = before.and_then(|before| before.route(id));
+            if old.is_none_or(|(old, _)| !Arc::ptr_eq(old, handle)) {
+                handle.ends().activate();
+            }
+            if let Some(known) = self.known().get_mut(&(id.clone(), route.route.is_request))
+                && !std::mem::replace(&mut known.is_started, true)
+            {
+                let (route, cut) = (Arc::clone(&known.route), self.cut.clone());
+                tasks.push(Box::new(move |_, dials| {
+                    dials.spawn(route.run(cut, dials.token().clone()));
+                }));
+            }
+        }
+        tasks
     }
 }
 
 impl Fabric for GatewayFabric {
-    fn ingress(&self, route: &RouteId) -> Result<RouteService, FabricError> {
-        self.table.load().ingress(route)
-    }
-
-    fn deliveries(&self, route: &RouteId) -> Result<Deliveries, FabricError> {
-        self.table.load().deliveries(route)
-    }
-
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        self.table.load().ledger(route)
-    }
-
-    fn bury(&self, envelope: Envelope, cause: DropCause) -> RouteFuture {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
         let table = self.table.load();
-        let route = table.route(&envelope.route);
-        match route.map(|(handle, _)| handle.terms().dead_end.clone()) {
-            Some(end) => Box::pin(end.bury(envelope, cause)),
-            None => Box::pin(ready(Err(FabricErrorKind::UnknownRoute.into()))),
-        }
+        let (handle, _) = table.route(route).ok_or(FabricError::UnknownRoute)?;
+        Ok(handle.ends().source())
     }
 
-    fn reach(&self, route: &RouteId, end: Direction, reach: Reach) {
-        if let Some((handle, _)) = self.table.load().route(route) {
-            handle.set_reach(end, reach, Instant::now());
-        }
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        let table = self.table.load();
+        let (handle, _) = table.route(route).ok_or(FabricError::UnknownRoute)?;
+        handle.ends().sink().ok_or(FabricError::SinkTaken)
     }
 
     fn turned_away(&self, refused: &TurnedAway) {
@@ -336,30 +367,12 @@ impl<'a> Builder<'a> {
     /// Builds one route.
     fn add(&mut self, handle: Arc<RouteHandle>) -> Result<(), BuildError> {
         let config = handle.config();
-        let tenant = config.tenant.as_ref();
-        if let Some(pace) = tenant.and_then(|it| self.ground.paces.get(it)) {
-            // Set once: each configuration of a route has a way of its own.
-            let _: Result<(), Member> = handle.terms().flow.way.tenant.set(pace.join());
-        }
-        let recorder = || Recorder::new(&self.ground.tracer, config);
-        handle.terms().recorder.get_or_init(recorder);
         let entry = match (&config.from, &config.to) {
-            (End::Foreign(_), End::Weida(to)) => self.ingress(&handle, to)?,
-            (End::Weida(from), End::Foreign(_)) => self.egress(&handle, from)?,
-            (End::Foreign(_), End::Foreign(_)) => across(&handle),
+            (End::Foreign(_), End::Weida(to)) => self.weida_sink(&handle, to)?,
+            (End::Weida(from), End::Foreign(_)) => self.weida_source(&handle, from)?,
+            (End::Foreign(_), End::Foreign(_)) => Entry::default(),
             (End::Weida(_), End::Weida(_)) => return Err(mismatch(config)),
         };
-        // What waits on the disk is a source like any other.
-        let kept = Arc::clone(&handle.parts().kept);
-        let (gone, old) = (entry.reads.clone(), entry.reads.clone());
-        self.tasks.push(Box::new(move |sources, _| {
-            if let Some(reader) = kept.reader(gone, sources.token().clone()) {
-                sources.spawn(reader);
-            }
-            if let Some(cleaner) = kept.cleaner(old, sources.token().clone()) {
-                sources.spawn(cleaner);
-            }
-        }));
         self.table.insert(handle, Arc::new(entry));
         Ok(())
     }
@@ -375,113 +388,110 @@ impl<'a> Builder<'a> {
     }
 
     /// The table, and what is to begin when it is in force.
-    fn finish(mut self) -> Result<(Table, Vec<Task>), BuildError> {
+    fn finish(mut self) -> (Table, Vec<Task>) {
         for (url, feeds) in self.table.feeds() {
             self.subscribe(url, feeds);
         }
-        Ok((self.table, self.tasks))
+        (self.table, self.tasks)
     }
 
     /// What the route had dialled under the configuration before, when it is the same address.
     fn dialled(&self, handle: &RouteHandle, url: &str) -> Option<Arc<Dialled>> {
-        let (_, entry) = self.before?.route(handle.id())?;
-        entry.dialled.clone().filter(|it| *it.url == *url)
+        let (old, entry) = self.before?.route(handle.id())?;
+        let is_same_route = Arc::ptr_eq(old.shared(), handle.shared());
+        let dialled = entry.dialled.clone();
+        dialled.filter(|dialled| is_same_route && *dialled.url == *url)
     }
 
-    fn ingress(&mut self, handle: &Arc<RouteHandle>, to: &WeidaEnd) -> Result<Entry, BuildError> {
-        let config = handle.config();
-        let stamp = Arc::new(Stamp::default());
-        let presence = Arc::clone(&handle.parts().presence);
-        let mut entry = Entry::default();
-        let stack = match (to, config.route.pattern) {
+    fn weida_sink(
+        &mut self,
+        handle: &Arc<RouteHandle>,
+        to: &WeidaEnd,
+    ) -> Result<Entry, BuildError> {
+        let (config, route) = (handle.config(), Arc::clone(handle));
+        let sink = handle.ends().sink().ok_or_else(|| mismatch(config))?;
+        let url: Arc<str> = match (to, config.pattern) {
             (WeidaEnd::Bind { path }, Pattern::Publish) => {
                 let publishers = self.publishers(handle, path)?;
                 handle.set_publishers(Arc::clone(&publishers));
-                policy::direct(
-                    handle.parts(),
-                    handle.terms(),
-                    PublishFoot { publishers, stamp },
-                )
+                let sink = PublishSink {
+                    route,
+                    publishers,
+                    sink,
+                };
+                self.spawn_sink(|stop| sink.run(stop));
+                return Ok(Entry::default());
             }
-            (WeidaEnd::Dial { address, .. }, Pattern::Push) => {
-                let url: Arc<str> = address.to_string().into();
-                let dialled = match self.dialled(handle, &url) {
-                    Some(dialled) if matches!(dialled.endpoint, Endpoint::Pusher(_)) => dialled,
-                    _ => {
-                        let pusher = Arc::new(self.ground.runtime.pusher(self.ground.tls.clone()));
-                        let endpoint = Endpoint::Pusher(Arc::clone(&pusher));
-                        self.dial(handle, pusher, endpoint, &url)
-                    }
-                };
-                let Endpoint::Pusher(pusher) = &dialled.endpoint else {
-                    return Err(mismatch(config));
-                };
-                let pusher = Arc::clone(pusher);
-                handle.set_pusher(Arc::clone(&pusher));
-                entry.dialled = Some(dialled);
-                let watch = watch(handle, &url);
-                // What our own store says need not be asked of the peer.
-                let ack_on = match handle.terms().stores_all {
-                    true => AckOn::Receipt,
-                    false => config.route.ack_on,
-                };
-                let foot = Relay::new(Pushing(Arc::new(PushFoot {
-                    pusher,
-                    stamp,
-                    presence,
-                    ack_on,
-                    watch,
-                })));
-                entry.stand_on(&foot);
-                policy::waiting(handle.parts(), handle.terms(), foot)
-            }
-            (WeidaEnd::Dial { address, .. }, Pattern::Request) => {
-                let url: Arc<str> = address.to_string().into();
-                let dialled = match self.dialled(handle, &url) {
-                    Some(dialled) if matches!(dialled.endpoint, Endpoint::Requester(_)) => dialled,
-                    _ => {
-                        let tls = self.ground.tls.clone();
-                        let requester = Arc::new(self.ground.runtime.requester(tls));
-                        let endpoint = Endpoint::Requester(Arc::clone(&requester));
-                        self.dial(handle, requester, endpoint, &url)
-                    }
-                };
-                let Endpoint::Requester(requester) = &dialled.endpoint else {
-                    return Err(mismatch(config));
-                };
-                let requester = Arc::clone(requester);
-                entry.dialled = Some(dialled);
-                let watch = watch(handle, &url);
-                let max_reply_bytes = config.route.max_message_bytes;
-                let foot = Relay::new(RequestFoot {
-                    requester,
-                    stamp,
-                    presence,
-                    max_reply_bytes,
-                    watch,
-                });
-                entry.stand_on(&foot);
-                policy::waiting(handle.parts(), handle.terms(), foot)
+            (WeidaEnd::Dial { address, .. }, Pattern::Push | Pattern::Request) => {
+                address.to_string().into()
             }
             _ => return Err(mismatch(config)),
         };
-        entry.service = Some(stack);
-        Ok(entry)
+        let (runtime, tls) = (&self.ground.runtime, self.ground.tls.clone());
+        let dialled = match (self.dialled(handle, &url), config.route.is_request) {
+            (Some(dialled), _) => dialled,
+            (None, false) => {
+                let pusher = Arc::new(runtime.pusher(tls));
+                self.dial(handle, Arc::clone(&pusher), Endpoint::Pusher(pusher), &url)
+            }
+            (None, true) => {
+                let requester = Arc::new(runtime.requester(tls));
+                let endpoint = Endpoint::Requester(Arc::clone(&requester));
+                self.dial(handle, requester, endpoint, &url)
+            }
+        };
+        let link = dialled.link.clone();
+        match &dialled.endpoint {
+            Endpoint::Pusher(pusher) => {
+                handle.set_pusher(Arc::clone(pusher));
+                let sink = PushSink {
+                    route,
+                    pusher: Arc::clone(pusher),
+                    url,
+                    link,
+                    sink,
+                };
+                self.spawn_sink(|stop| sink.run(stop));
+            }
+            Endpoint::Requester(requester) => {
+                let sink = RequestSink {
+                    route,
+                    requester: Arc::clone(requester),
+                    url,
+                    link,
+                    sink,
+                };
+                self.spawn_sink(|stop| sink.run(stop));
+            }
+        }
+        Ok(Entry {
+            dialled: Some(dialled),
+            ..Entry::default()
+        })
     }
 
-    fn egress(&mut self, handle: &Arc<RouteHandle>, from: &WeidaEnd) -> Result<Entry, BuildError> {
+    fn spawn_sink<F>(&mut self, run: impl FnOnce(CancellationToken) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks.push(Box::new(|_, dials| {
+            dials.spawn(run(dials.token().clone()));
+        }));
+    }
+
+    fn weida_source(
+        &mut self,
+        handle: &Arc<RouteHandle>,
+        from: &WeidaEnd,
+    ) -> Result<Entry, BuildError> {
         let config = handle.config();
-        let (mut entry, stack) = delivering(handle);
-        match (from, config.route.pattern) {
-            (WeidaEnd::Bind { path }, Pattern::Pull) => {
-                self.pull(handle, path, &stack, &entry.reads)?;
-            }
-            (WeidaEnd::Bind { path }, Pattern::Reply) => {
-                self.reply(handle, path, &stack, &entry.reads)?;
-            }
+        let mut entry = Entry::default();
+        match (from, config.pattern) {
+            (WeidaEnd::Bind { path }, Pattern::Pull) => self.pull(handle, path, &entry.reads)?,
+            (WeidaEnd::Bind { path }, Pattern::Reply) => self.reply(handle, path, &entry.reads)?,
             (WeidaEnd::Dial { address, filter }, Pattern::Subscribe) => {
                 let url: Arc<str> = address.to_string().into();
-                let feed = Feed::new(Arc::clone(handle), filter.clone(), stack);
+                let feed = Feed::new(Arc::clone(handle), filter.clone(), handle.ends().source());
                 entry.feed = Some((url, Arc::new(feed)));
             }
             _ => return Err(mismatch(config)),
@@ -499,7 +509,7 @@ impl<'a> Builder<'a> {
             .publishers(path, self.sides, |side| {
                 let grants = side.grants.clone();
                 // Routes that share the path share its subscribers: counted at the first of them.
-                let stats = Arc::clone(&handle.parts().stats);
+                let stats = Arc::clone(handle.stats());
                 let publisher = side.listener.publisher(path)?;
                 // Recorded either way: a decline is never a wire answer [weida S17-13], [weida S17-14].
                 Ok(publisher.with_admission(move |request| {
@@ -524,7 +534,6 @@ impl<'a> Builder<'a> {
         &mut self,
         handle: &Arc<RouteHandle>,
         path: &str,
-        stack: &RouteService,
         reads: &CancellationToken,
     ) -> Result<(), BuildError> {
         let pullers = self.table.endpoints.pullers(path, self.sides);
@@ -536,7 +545,7 @@ impl<'a> Builder<'a> {
                 puller,
                 max_bytes: handle.max_message_bytes().min(side.max_message_bytes),
                 grants: side.grants.clone(),
-                stack: stack.clone(),
+                source: handle.ends().source(),
             };
             let reads = reads.clone();
             self.tasks.push(Box::new(move |sources, _| {
@@ -551,7 +560,6 @@ impl<'a> Builder<'a> {
         &mut self,
         handle: &Arc<RouteHandle>,
         path: &str,
-        stack: &RouteService,
         reads: &CancellationToken,
     ) -> Result<(), BuildError> {
         let repliers = self.table.endpoints.repliers(path, self.sides);
@@ -564,7 +572,7 @@ impl<'a> Builder<'a> {
                 replier,
                 max_bytes: handle.max_message_bytes().min(side.max_message_bytes),
                 grants: side.grants.clone(),
-                stack: stack.clone(),
+                source: handle.ends().source(),
             };
             let reads = reads.clone();
             self.tasks.push(Box::new(move |sources, _| {
@@ -602,11 +610,8 @@ impl<'a> Builder<'a> {
             self.table.feedings.insert(url, Arc::clone(before));
             return;
         }
-        // What a route is fed from says nothing about whether its destination is there: it has a presence of its own.
-        let routes = feeds.iter().map(|feed| {
-            let stats = Arc::clone(&feed.route.parts().stats);
-            (Arc::clone(feed.route.source()), stats)
-        });
+        let stats = feeds.iter().map(|feed| Arc::clone(feed.route.stats()));
+        let stats = Arc::new(stats.collect::<Vec<_>>());
         let asked = feeds.iter().map(|feed| {
             let config = feed.route.config();
             let to = config.to.foreign();
@@ -616,10 +621,10 @@ impl<'a> Builder<'a> {
         let feeding = match before {
             Some(before) => {
                 let next = before.with(feeds.clone());
-                let (routes, asked): (Vec<_>, Vec<_>) = (routes.collect(), asked.collect());
-                let (watchers, demand) = (next.watchers.clone(), Arc::clone(&next.demand));
+                let asked: Vec<_> = asked.collect();
+                let (counted, demand) = (Arc::clone(&next.stats), Arc::clone(&next.demand));
                 self.tasks.push(Box::new(move |_, _| {
-                    watchers.renew(routes);
+                    counted.store(stats);
                     demand.renew(asked);
                 }));
                 next
@@ -629,7 +634,8 @@ impl<'a> Builder<'a> {
                 let feeding = Feeding {
                     subscriber: Arc::new(subscriber),
                     demand: Arc::new(Demand::new(asked)),
-                    watchers: Watchers::new(routes),
+                    link: Link::new(),
+                    stats: Arc::new(ArcSwap::new(stats)),
                     feeds: feeds.clone(),
                     reads: CancellationToken::new(),
                     gone: CancellationToken::new(),
@@ -641,6 +647,7 @@ impl<'a> Builder<'a> {
         let pump = SubscribePump {
             subscriber: Arc::clone(&feeding.subscriber),
             feeds,
+            link: feeding.link.clone(),
         };
         let reads = feeding.reads.clone();
         self.tasks.push(Box::new(move |sources, _| {
@@ -653,7 +660,9 @@ impl<'a> Builder<'a> {
     /// Keeps a publisher dialled, and asks it for what is wanted.
     fn follow(&mut self, url: &Arc<str>, feeding: &Feeding) {
         let (wanted, demand) = (Arc::clone(&feeding.subscriber), Arc::clone(&feeding.demand));
-        let (url, watchers) = (Arc::clone(url), feeding.watchers.clone());
+        let (url, link) = (Arc::clone(url), feeding.link.clone());
+        let stats = Arc::clone(&feeding.stats);
+        let count = move || stats.load().iter().for_each(|stats| stats.reached());
         let gone = feeding.gone.clone();
         self.tasks.push(Box::new(move |_, dials| {
             let stop = dials.token().clone();
@@ -667,7 +676,7 @@ impl<'a> Builder<'a> {
                         () = demand.follow(&wanted, &mut held) => {}
                     }
                 };
-                let dialled = keep_dialled(Arc::clone(&wanted), url, watchers, stop.clone());
+                let dialled = keep_dialled(Arc::clone(&wanted), url, link, count, stop.clone());
                 tokio::join!(dialled, followed);
             }));
         }));
@@ -684,74 +693,30 @@ impl<'a> Builder<'a> {
         let dialled = Dialled {
             url: Arc::clone(url),
             endpoint,
+            link: Link::new(),
             gone: CancellationToken::new(),
         };
-        let (url, watchers, gone) = (Arc::clone(url), watchers(handle), dialled.gone.clone());
+        let (url, link, gone) = (Arc::clone(url), dialled.link.clone(), dialled.gone.clone());
+        let stats = Arc::clone(handle.stats());
         self.tasks.push(Box::new(move |_, scope| {
             let stop = scope.token().clone();
             scope.spawn(unless(gone, stop, |stop| {
-                keep_dialled(dials, url, watchers, stop)
+                keep_dialled(dials, url, link, move || stats.reached(), stop)
             }));
         }));
         Arc::new(dialled)
     }
 }
 
-fn watchers(handle: &RouteHandle) -> Watchers {
-    let parts = handle.parts();
-    Watchers::new([(Arc::clone(&parts.presence), Arc::clone(&parts.stats))])
-}
-
-/// Who tells the operator that the destination refuses.
-fn watch(handle: &RouteHandle, url: &Arc<str>) -> RefusalWatch {
-    let parts = handle.parts();
-    RefusalWatch {
-        route: handle.id().clone(),
-        url: Arc::clone(url),
-        stats: Arc::clone(&parts.stats),
-        started: parts.started,
-    }
-}
-
-/// The pace that all routes of a tenant share.
-fn paces(config: &Config) -> HashMap<Arc<str>, Arc<Pace>> {
-    let now = Instant::now();
+/// Returns the rate limiter that the routes of each tenant share.
+fn tenant_rates(config: &Config) -> HashMap<Arc<str>, Arc<RateLimiter>> {
     let tenants = config.tenants.iter().filter_map(|tenant| {
         let per_second = tenant.messages_per_second?;
-        // Some at least: one that is busy leaves a place to others.
         let burst = (per_second / 10).max(3);
-        let pace = Pace::new(RouteRate { per_second, burst }, now);
-        Some((Arc::clone(&tenant.name), Arc::new(pace)))
+        let limiter = RateLimiter::new(Rate { per_second, burst });
+        Some((Arc::clone(&tenant.name), Arc::new(limiter)))
     });
     tenants.collect()
-}
-
-/// A route between two foreign ends: what one adapter calls ends in the queue of the other one.
-fn across(handle: &RouteHandle) -> Entry {
-    let (mut entry, stack) = delivering(handle);
-    entry.service = Some(stack);
-    entry
-}
-
-/// The stack of a route to a foreign destination, with its adapter's queue at the foot.
-fn delivering(handle: &RouteHandle) -> (Entry, RouteService) {
-    let (sender, queue) = deliveries(handle.config().in_flight.max(1));
-    let mut entry = Entry {
-        deliveries: Mutex::new(Some(queue)),
-        ..Entry::default()
-    };
-    let route = handle.config().outward();
-    let reply_within = (route.pattern == Pattern::Reply)
-        .then_some(route.timeout)
-        .flatten();
-    let foot = Relay::new(DeliverFoot {
-        sender,
-        reply_within,
-    });
-    entry.stand_on(&foot);
-    let foot = MapResponse::new(foot, refusing::watch(handle));
-    let stack = policy::waiting(handle.parts(), handle.terms(), foot);
-    (entry, stack)
 }
 
 fn mismatch(config: &RouteConfig) -> BuildError {

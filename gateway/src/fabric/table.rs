@@ -1,25 +1,22 @@
 //! The routes of one configuration, with everything that the next one may go on with.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use tokio_util::sync::CancellationToken;
 use weida::{Pusher, Requester, Subscriber};
-use weida_bridge::{
-    BoxFuture, Deliveries, FabricError, FabricErrorKind, Ledger, Outcome, RouteId, RouteService,
-};
+use weida_bridge::RouteId;
 
 use super::WeidaSide;
 use super::demand::Demand;
-use super::dial::Watchers;
+use super::dial::Link;
 use super::endpoints::Endpoints;
 use super::pump::Feed;
-use super::relay::{Foot, Relay, Successor};
 use crate::config::Config;
-use crate::config::valid::{DEAD_SUFFIX, WeidaListen};
-use crate::policy::dead::DeadEnd;
-use crate::policy::message::Attempt;
+use crate::config::valid::WeidaListen;
 use crate::route::RouteHandle;
+use crate::route::stats::RouteStats;
 
 /// The routes of one configuration.
 #[derive(Default)]
@@ -33,26 +30,21 @@ pub(super) struct Table {
     pub(super) feedings: HashMap<Arc<str>, Arc<Feeding>>,
 }
 
-/// One route, as adapters and its successor see it: the source's adapter calls its service, the destination's takes its deliveries.
+/// The weida end of a route, if it has one.
 #[derive(Default)]
 pub(super) struct Entry {
-    pub(super) service: Option<RouteService>,
-    /// Taken once.
-    pub(super) deliveries: Mutex<Option<Deliveries>>,
     /// Ends what reads weida endpoints for it alone.
     pub(super) reads: CancellationToken,
     pub(super) dialled: Option<Arc<Dialled>>,
     /// The address that it subscribes at, and its part of what comes from there.
     pub(super) feed: Option<(Arc<str>, Arc<Feed>)>,
-    /// Where its messages leave the gateway; none of a fan-out, which has none under way.
-    pub(super) foot: Option<Foot>,
-    pub(super) successor: Successor,
 }
 
 /// A destination that is kept dialled.
 pub(super) struct Dialled {
     pub(super) url: Arc<str>,
     pub(super) endpoint: Endpoint,
+    pub(super) link: Link,
     /// Ends the dialling.
     pub(super) gone: CancellationToken,
 }
@@ -66,7 +58,9 @@ pub(super) enum Endpoint {
 pub(super) struct Feeding {
     pub(super) subscriber: Arc<Subscriber>,
     pub(super) demand: Arc<Demand>,
-    pub(super) watchers: Watchers,
+    pub(super) link: Link,
+    /// The counters of the routes in `feeds`.
+    pub(super) stats: Arc<ArcSwap<Vec<Arc<RouteStats>>>>,
     pub(super) feeds: Vec<Arc<Feed>>,
     /// Ends the reading for these routes.
     pub(super) reads: CancellationToken,
@@ -91,48 +85,6 @@ impl Table {
 
     pub(super) fn route(&self, id: &RouteId) -> Option<&(Arc<RouteHandle>, Arc<Entry>)> {
         self.routes.get(*self.by_id.get(id)?)
-    }
-
-    fn known(&self, id: &RouteId) -> Result<&(Arc<RouteHandle>, Arc<Entry>), FabricError> {
-        self.route(id)
-            .ok_or_else(|| FabricErrorKind::UnknownRoute.into())
-    }
-
-    pub(super) fn ingress(&self, id: &RouteId) -> Result<RouteService, FabricError> {
-        let (_, entry) = self.known(id)?;
-        let service = entry.service.clone();
-        service.ok_or_else(|| FabricErrorKind::UnknownRoute.into())
-    }
-
-    pub(super) fn deliveries(&self, id: &RouteId) -> Result<Deliveries, FabricError> {
-        let (_, entry) = self.known(id)?;
-        if entry.foot.is_none() || entry.dialled.is_some() {
-            return Err(FabricErrorKind::UnknownRoute.into());
-        }
-        let deliveries = &entry.deliveries;
-        let taken = deliveries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
-        taken.ok_or_else(|| FabricErrorKind::Configuration.into())
-    }
-
-    pub(super) fn ledger(&self, id: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        let (handle, _) = self.known(id)?;
-        Ok(Arc::clone(&handle.parts().ledger))
-    }
-
-    /// Shows each route whose dead letters go elsewhere the way there.
-    pub(super) fn join_letters(&self) {
-        for (handle, _) in &self.routes {
-            let DeadEnd::Forward(forward) = &handle.terms().dead_end else {
-                continue;
-            };
-            let carries = format!("{}{DEAD_SUFFIX}", handle.id());
-            if let Ok(route) = self.ingress(&RouteId::new(&carries)) {
-                forward.leads(route);
-            }
-        }
     }
 
     /// What a route that says what it wants asks of its publisher.
@@ -192,29 +144,10 @@ impl Table {
 }
 
 impl Entry {
-    /// Remembers the foot of the route, for what comes before and after it.
-    pub(super) fn stand_on<F>(&mut self, foot: &Relay<F>)
-    where
-        F: tower_service::Service<
-                Attempt,
-                Response = Outcome,
-                Error = FabricError,
-                Future = BoxFuture<'static, Result<Outcome, FabricError>>,
-            > + Clone
-            + Send
-            + Sync
-            + 'static,
-    {
-        self.successor = foot.successor();
-        self.foot = Some(foot.foot());
-    }
-
-    /// Whether `next` dials somebody else.
-    pub(super) fn is_dialled_elsewhere(&self, next: &Self) -> bool {
-        match (&self.dialled, &next.dialled) {
-            (Some(here), Some(there)) => !Arc::ptr_eq(here, there),
-            _ => false,
-        }
+    /// Returns whether `next` uses the same connection.
+    pub(super) fn shares_connection(&self, next: &Self) -> bool {
+        let both = self.dialled.as_ref().zip(next.dialled.as_ref());
+        both.is_some_and(|(old, new)| Arc::ptr_eq(old, new))
     }
 
     /// Dials its destination no longer. What is connected stays for as long as a message needs it.
@@ -236,7 +169,8 @@ impl Feeding {
         Self {
             subscriber: Arc::clone(&self.subscriber),
             demand: Arc::clone(&self.demand),
-            watchers: self.watchers.clone(),
+            link: self.link.clone(),
+            stats: Arc::clone(&self.stats),
             feeds,
             reads: CancellationToken::new(),
             gone: self.gone.clone(),

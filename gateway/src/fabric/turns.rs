@@ -6,7 +6,6 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use tokio::sync::Notify;
 use weida::ConnectionId;
 use weida_core::PeerIdentity;
 
@@ -43,7 +42,6 @@ pub(super) struct Turns<K, T> {
     order: VecDeque<K>,
     waiting: usize,
     share: usize,
-    over: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -57,16 +55,7 @@ struct Peer<T> {
 #[derive(Debug)]
 #[must_use]
 pub(super) struct Turn {
-    reading: Option<Arc<()>>,
-    over: Arc<Notify>,
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        // First the place, then the word: who hears of it finds it free.
-        self.reading = None;
-        self.over.notify_one();
-    }
+    _reading: Arc<()>,
 }
 
 impl<T> Peer<T> {
@@ -83,7 +72,6 @@ impl<K: Copy + Eq + std::hash::Hash, T> Turns<K, T> {
             order: VecDeque::new(),
             waiting: 0,
             share: (places / 2).clamp(1, SHARE),
-            over: Arc::default(),
         }
     }
 
@@ -92,6 +80,17 @@ impl<K: Copy + Eq + std::hash::Hash, T> Turns<K, T> {
     /// # Errors
     /// The transfer, when too many of them wait.
     pub(super) fn arrive(&mut self, from: K, transfer: T) -> Result<(), T> {
+        let peer = self.peers.get(&from);
+        if peer.is_some_and(|peer| peer.waiting.len() >= MAX_WAITING) {
+            return Err(transfer);
+        }
+        self.push(from, transfer);
+        Ok(())
+    }
+
+    /// Queues a transfer that must not be refused. The caller bounds them with
+    /// [`is_full`](Self::is_full).
+    pub(super) fn push(&mut self, from: K, transfer: T) {
         if self.peers.len() >= MANY_PEERS && !self.peers.contains_key(&from) {
             self.peers
                 .retain(|_, peer| peer.reading() > 0 || !peer.waiting.is_empty());
@@ -100,30 +99,37 @@ impl<K: Copy + Eq + std::hash::Hash, T> Turns<K, T> {
             reading: Arc::new(()),
             waiting: VecDeque::new(),
         });
-        if peer.waiting.len() >= MAX_WAITING {
-            return Err(transfer);
-        }
         if peer.waiting.is_empty() {
             self.order.push_back(from);
         }
         peer.waiting.push_back(transfer);
         self.waiting += 1;
-        Ok(())
     }
 
-    /// Says when a turn is over, also one that was over before anybody asked.
-    pub(super) fn over(&self) -> Arc<Notify> {
-        Arc::clone(&self.over)
+    /// Drops the waiting transfers for which `keep` returns false.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&K, &T) -> bool) {
+        self.waiting = 0;
+        self.order.retain(|from| {
+            self.peers.get_mut(from).is_some_and(|peer| {
+                peer.waiting.retain(|transfer| keep(from, transfer));
+                self.waiting += peer.waiting.len();
+                !peer.waiting.is_empty()
+            })
+        });
+    }
+
+    /// Returns the number of waiting transfers.
+    pub(super) const fn len(&self) -> usize {
+        self.waiting
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.waiting == 0
     }
 
     /// Whether no further transfer may be taken.
     pub(super) const fn is_full(&self) -> bool {
         self.waiting >= MAX_WAITING_ALL
-    }
-
-    /// Whether [`next`](Self::next) has one.
-    pub(super) fn has_next(&self) -> bool {
-        self.order.iter().any(|peer| self.may_begin(peer))
     }
 
     /// The transfer whose turn it is.
@@ -137,8 +143,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> Turns<K, T> {
             self.order.push_back(whose);
         }
         let turn = Turn {
-            reading: Some(Arc::clone(&peer.reading)),
-            over: Arc::clone(&self.over),
+            _reading: Arc::clone(&peer.reading),
         };
         Some((turn, transfer))
     }
@@ -168,14 +173,8 @@ mod tests {
         }
         let began: Vec<_> = std::iter::from_fn(|| turns.next().map(|it| it.1)).collect();
         assert_eq!(began, [0, 10, 1, 11, 2, 12]);
-        assert!(!turns.has_next());
-        let over = turns.over();
-        let told = || tokio_test::task::spawn(over.notified()).poll().is_ready();
-        // What has ended so far was said once; from here on nothing ends.
-        told();
-        assert!(!told());
+        assert!(turns.next().is_none());
         drop(stalled);
-        assert!(told(), "whoever waits for a turn hears of it");
         assert_eq!(turns.next().unwrap().1, SHARE);
     }
 

@@ -1,6 +1,6 @@
 //! What one route delivered lately, for `routes replay` (`store.replay_window`).
 //!
-//! It is a help and no promise: what the store refuses is left out and counted, and when the store is full the oldest of it goes.
+//! It is a help and no promise: what the store refuses is left out, and when the store is full the oldest of it goes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,12 +26,11 @@ const MAX_REPLAY: usize = 100_000;
 
 /// The delivered messages of one route.
 #[derive(Debug)]
-pub struct History {
+pub(crate) struct History {
     shelf: Arc<Shelf>,
     window: Duration,
     /// Breaks ties between messages of one millisecond.
     next: AtomicU64,
-    left_out: AtomicU64,
     /// Bytes of its rows.
     held: AtomicU64,
     /// There was no room for the last message.
@@ -44,16 +43,9 @@ impl History {
             shelf,
             window,
             next: AtomicU64::new(0),
-            left_out: AtomicU64::new(0),
             held: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
         })
-    }
-
-    /// Messages that the store did not take.
-    #[must_use]
-    pub fn left_out(&self) -> u64 {
-        self.left_out.load(Ordering::Relaxed)
     }
 
     /// Bytes that it has on the disk.
@@ -72,23 +64,25 @@ impl History {
         (millis << TIE_BITS) | (tie & ((1 << TIE_BITS) - 1))
     }
 
-    /// Keeps a message that arrived.
-    pub(crate) async fn keep(&self, envelope: &Envelope) {
-        if self.shelf.is_short() {
-            self.left_out.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-        let number = self.number(self.shelf.clock.millis(Instant::now()));
-        let key = Table::History.key(self.shelf.hash, number);
-        let value = seal(&key, &MessageRow::new(envelope, &self.shelf.clock));
-        let bytes = size(&key, &value);
-        match self.shelf.help(Batch::new().put(key, value)).await {
-            Ok(()) => self.held.fetch_add(bytes, Ordering::Relaxed),
-            Err(_refused) => {
-                self.is_full.store(true, Ordering::Relaxed);
-                self.left_out.fetch_add(1, Ordering::Relaxed)
+    /// Keeps delivered messages, unless the store is short of space.
+    pub(crate) async fn keep(&self, messages: &[Arc<Envelope>]) {
+        for chunk in messages.chunks(PAGE * 8) {
+            if self.shelf.is_short() {
+                return;
             }
-        };
+            let (mut batch, mut bytes) = (Batch::new(), 0);
+            let now = self.shelf.clock.millis(Instant::now());
+            for envelope in chunk {
+                let key = Table::History.key(self.shelf.hash, self.number(now));
+                let value = seal(&key, &MessageRow::new(envelope, &self.shelf));
+                bytes += size(&key, &value);
+                batch = batch.put(key, value);
+            }
+            if self.shelf.help(batch).await.is_err() {
+                return self.is_full.store(true, Ordering::Relaxed);
+            }
+            self.held.fetch_add(bytes, Ordering::Relaxed);
+        }
     }
 
     /// Removes what is older than the window, and the oldest of all while the store is full. Never ends.
@@ -149,13 +143,12 @@ impl History {
     }
 
     /// One of them, if it is still there.
-    pub(crate) async fn read(&self, number: u64) -> Result<Option<Envelope>, StoreError> {
+    pub(crate) async fn read(&self, number: u64) -> Result<Option<MessageRow>, StoreError> {
         let key = Table::History.key(self.shelf.hash, number);
         let Some(value) = self.shelf.get(key.clone()).await? else {
             return Ok(None);
         };
-        let row: MessageRow = open(&key, &value)?;
-        Ok(row.envelope(self.shelf.route.clone(), &self.shelf.clock))
+        open(&key, &value).map(Some)
     }
 }
 

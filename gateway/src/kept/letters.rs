@@ -1,62 +1,51 @@
-//! The dead letters of one route: messages that nobody took, with the reason, until an operator looks at them.
+//! The dead letters of one route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
+use weida_bridge::StoreError;
+use weida_bridge::engine::{DeadLetter, StoreUnavailable};
 use weida_bridge::store::Batch;
-use weida_bridge::{DropCause, Envelope, StoreError};
 
 use super::keys::Table;
 use super::row::{DeadRow, MessageRow, open, seal};
-use super::shelf::{Pause, Shelf};
+use super::shelf::Shelf;
 use crate::config::valid::{DeadLetterBounds, OnFull};
 
-/// Rows that one write removes.
+/// The most rows that one write removes.
 const TOGETHER: usize = 1024;
-/// Messages that wait for a store which takes nothing more before the route does so too: one that nobody takes does not stop the
-/// others.
-const MAX_UNWRITTEN: u64 = 16;
 
-/// The dead letters of one route.
-///
-/// # Limits
-/// `dead_letter.max_messages` and `dead_letter.max_bytes`; a single message may be larger than all of it. In memory each has two
-/// numbers.
+/// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
+/// message may exceed the byte limit.
 #[derive(Debug)]
 pub struct Letters {
     shelf: Arc<Shelf>,
     index: Mutex<Index>,
-    freed: watch::Sender<()>,
-    overwritten: AtomicU64,
-    /// Messages that wait for room here.
-    waiting: AtomicU64,
-    /// Messages that wait for the store.
-    unwritten: AtomicU64,
 }
 
-/// Which ones there are.
+/// The numbers and sizes of a route's dead letters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
     pub(crate) next: u64,
-    /// Payload bytes by number.
-    pub(crate) rows: BTreeMap<u64, u64>,
-    pub(crate) bytes: u64,
+    pub(crate) rows: BTreeMap<u64, Usage>,
+    bytes: u64,
+    /// The payload bytes and numbers of each topic's letters, by the topic's hash.
+    topics: HashMap<u64, (u64, BTreeSet<u64>)>,
+    hasher: RandomState,
+    evicted: u64,
+    last_eviction: Option<Instant>,
 }
 
-/// Why a message was given up.
-#[derive(Clone, Debug)]
-pub(crate) struct Why {
-    pub(crate) cause: DropCause,
-    pub(crate) attempts: u32,
-    pub(crate) error: String,
-    /// Its row among the messages that wait on the disk: the dead letter takes the place of that one.
-    pub(crate) row: Option<Bytes>,
+/// The space that one dead letter uses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    bytes: u64,
+    topic: u64,
 }
 
 /// One dead letter, for an operator.
@@ -74,7 +63,7 @@ pub struct Letter {
     pub at: u64,
     /// When it entered the gateway, in milliseconds since 1970.
     pub received_at: u64,
-    /// Its topic in weida spelling.
+    /// Its topic, as the source named it.
     pub topic: String,
     /// Its content type.
     pub content_type: Option<String>,
@@ -85,18 +74,58 @@ pub struct Letter {
 }
 
 impl Index {
-    pub(crate) fn insert(&mut self, number: u64, bytes: u64) {
-        self.next = self.next.max(number + 1);
-        self.bytes += bytes;
-        if let Some(before) = self.rows.insert(number, bytes) {
-            self.bytes -= before;
+    pub(crate) fn usage(&self, message: &MessageRow) -> Usage {
+        Usage {
+            bytes: message.payload.len() as u64,
+            topic: self.hasher.hash_one(&message.topic),
         }
     }
 
-    fn remove(&mut self, number: u64) -> Option<u64> {
-        let bytes = self.rows.remove(&number)?;
-        self.bytes -= bytes;
-        Some(bytes)
+    pub(crate) fn insert(&mut self, number: u64, usage: Usage) {
+        self.next = self.next.max(number + 1);
+        self.rows.insert(number, usage);
+        self.bytes += usage.bytes;
+        let (bytes, numbers) = self.topics.entry(usage.topic).or_default();
+        *bytes += usage.bytes;
+        numbers.insert(number);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Usage> {
+        let usage = self.rows.remove(&number)?;
+        self.bytes -= usage.bytes;
+        let (bytes, numbers) = self.topics.get_mut(&usage.topic)?;
+        *bytes -= usage.bytes;
+        numbers.remove(&number);
+        if numbers.is_empty() {
+            self.topics.remove(&usage.topic);
+        }
+        Some(usage)
+    }
+
+    /// Evicts letters until `bytes` more fit, and returns them. Returns `None` if there is no room
+    /// and the route does not evict.
+    fn make_room(&mut self, bytes: u64, bounds: &DeadLetterBounds) -> Option<Vec<(u64, Usage)>> {
+        let mut evicted = Vec::new();
+        while let Some(&oldest) = self.rows.keys().next() {
+            let too_many = self.rows.len() >= bounds.max_messages;
+            if !too_many && self.bytes + bytes <= bounds.max_bytes {
+                break;
+            }
+            let victim = match bounds.on_full {
+                OnFull::Block | OnFull::Refuse => return None,
+                OnFull::DropOldest => oldest,
+                OnFull::EvictLargestTopic => {
+                    let topics = self.topics.values();
+                    let (_, numbers) = topics.max_by_key(|(bytes, numbers)| {
+                        let space = if too_many { numbers.len() as u64 } else { *bytes };
+                        (space, std::cmp::Reverse(numbers.first()))
+                    })?;
+                    *numbers.first()?
+                }
+            };
+            evicted.push((victim, self.remove(victim)?));
+        }
+        Some(evicted)
     }
 }
 
@@ -105,10 +134,6 @@ impl Letters {
         Arc::new(Self {
             shelf,
             index: Mutex::new(found),
-            freed: watch::Sender::new(()),
-            overwritten: AtomicU64::new(0),
-            waiting: AtomicU64::new(0),
-            unwritten: AtomicU64::new(0),
         })
     }
 
@@ -123,115 +148,77 @@ impl Letters {
         (index.rows.len(), index.bytes)
     }
 
-    /// How many were removed to make room for newer ones.
+    /// Returns how many dead letters were evicted to make room for newer ones.
     #[must_use]
     pub fn overwritten(&self) -> u64 {
-        self.overwritten.load(Ordering::Relaxed)
+        self.index().evicted
     }
 
-    /// Whether messages wait until there is room for them here.
+    /// Returns when a dead letter was last evicted.
     #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
-            || self.unwritten.load(Ordering::Relaxed) >= MAX_UNWRITTEN
+    pub fn last_eviction(&self) -> Option<Instant> {
+        self.index().last_eviction
     }
 
-    /// Keeps a message; returns when it is on the disk. While there is no room, by its own bounds or the store's, it waits.
+    /// Stores a dead letter, and removes the message's `spool_row` in the same write.
     ///
     /// # Errors
-    /// [`StoreError::Closed`] when the store has ended: the message is nowhere but with its source.
+    /// Fails if there is no room within `bounds` or in the store.
     pub(crate) async fn keep(
         &self,
-        envelope: &Envelope,
-        why: &Why,
+        letter: &DeadLetter,
+        spool_row: Option<Bytes>,
         bounds: &DeadLetterBounds,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), StoreUnavailable> {
+        let now = Instant::now();
         let row = DeadRow {
-            message: MessageRow::new(envelope, &self.shelf.clock),
-            cause: why.cause.as_str().to_owned(),
-            attempts: why.attempts,
-            error: why.error.clone(),
-            at: self.shelf.clock.millis(Instant::now()),
+            message: MessageRow::new(&letter.envelope, &self.shelf),
+            cause: letter.cause.as_str().to_owned(),
+            attempts: letter.attempts,
+            error: letter.reason.to_string(),
+            at: self.shelf.clock.millis(now),
         };
-        let place = self.place(envelope.payload.len() as u64, bounds).await;
-        let key = Table::Dead.key(self.shelf.hash, place.number);
-        // What the disk's reserve is for: the route stands still when too many of them wait.
+        let (number, evicted) = {
+            let mut index = self.index();
+            let (number, usage) = (index.next, index.usage(&row.message));
+            let evicted = index.make_room(usage.bytes, bounds);
+            let evicted = evicted.ok_or(StoreUnavailable)?;
+            index.insert(number, usage);
+            (number, evicted)
+        };
+        let key = Table::Dead.key(self.shelf.hash, number);
+        // Dead letters may use the disk's reserve, because the route waits for them.
         let mut batch = Batch::new().with_reserve();
         batch = batch.put(key.clone(), seal(&key, &row));
-        for number in &place.overwrites {
+        for (number, _) in &evicted {
             batch = batch.delete(Table::Dead.key(self.shelf.hash, *number));
         }
-        // Both at once: it is never there twice, and a store that is full has room for it.
-        let moves = why.row.is_some();
-        if let Some(row) = &why.row {
-            batch = batch.delete(row.clone());
+        let moves = spool_row.is_some();
+        if let Some(key) = spool_row {
+            batch = batch.delete(key);
         }
-        let mut pause = Pause::new();
-        let mut waits = None;
-        while let Err(error) = self.shelf.write_some(batch.clone(), moves).await {
-            if matches!(error, StoreError::Closed) {
-                return Err(error);
+        let written = self.shelf.write_some(batch, moves).await;
+        let mut index = self.index();
+        if written.is_err() {
+            index.remove(number);
+            for (number, usage) in evicted {
+                index.insert(number, usage);
             }
-            waits.get_or_insert_with(|| Waits::new(self, &self.unwritten));
-            pause.wait().await;
+            return Err(StoreUnavailable);
         }
-        place.taken();
+        if !evicted.is_empty() {
+            index.evicted += evicted.len() as u64;
+            index.last_eviction = Some(now);
+        }
         warn!(
             code = "RTE006",
             route = %self.shelf.route,
-            cause = %why.cause,
-            attempts = why.attempts,
-            reason = why.error,
+            cause = %letter.cause,
+            attempts = letter.attempts,
+            reason = %letter.reason,
             "message dead-lettered"
         );
         Ok(())
-    }
-
-    /// Waits until no message waits for room.
-    pub(crate) async fn has_room(&self) {
-        let mut freed = self.freed.subscribe();
-        while self.is_full() {
-            let _: Result<(), watch::error::RecvError> = freed.changed().await;
-        }
-    }
-
-    /// Room for so many bytes, as soon as there is some.
-    async fn place(&self, bytes: u64, bounds: &DeadLetterBounds) -> Place<'_> {
-        let mut freed = self.freed.subscribe();
-        let mut waits = None;
-        loop {
-            if let Some(place) = self.try_place(bytes, bounds) {
-                return place;
-            }
-            waits.get_or_insert_with(|| Waits::new(self, &self.waiting));
-            let _: Result<(), watch::error::RecvError> = freed.changed().await;
-        }
-    }
-
-    fn try_place(&self, bytes: u64, bounds: &DeadLetterBounds) -> Option<Place<'_>> {
-        let mut index = self.index();
-        let mut overwrites = Vec::new();
-        let full = |index: &Index| {
-            !index.rows.is_empty()
-                && (index.rows.len() >= bounds.max_messages
-                    || index.bytes + bytes > bounds.max_bytes)
-        };
-        while full(&index) {
-            if bounds.on_full == OnFull::Block {
-                return None;
-            }
-            let oldest = *index.rows.first_key_value()?.0;
-            index.remove(oldest);
-            overwrites.push(oldest);
-        }
-        let number = index.next;
-        index.insert(number, bytes);
-        Some(Place {
-            letters: self,
-            number,
-            overwrites,
-            taken: false,
-        })
     }
 
     /// The first ones after number `after`, at most `limit`.
@@ -296,97 +283,29 @@ impl Letters {
         }
     }
 
-    /// Removes one for good; false when there is none of that number.
-    pub async fn discard(&self, number: u64) -> bool {
-        let known = self.free(number).is_some();
-        if known {
-            self.forget(number).await;
-        }
-        known
-    }
-
-    /// Removes these for good, many with one write; says how many there were.
-    pub async fn discard_all(&self, numbers: Vec<u64>) -> usize {
-        let mut discarded = 0;
-        for some in numbers.chunks(TOGETHER) {
-            let known = some.iter().filter(|number| self.free(**number).is_some());
-            let keys: Vec<_> = known
-                .map(|number| Table::Dead.key(self.shelf.hash, *number))
-                .collect();
-            discarded += keys.len();
-            if !keys.is_empty() {
-                self.shelf.remove(keys).await;
-            }
-        }
+    /// Removes dead letters, and returns how many of them existed.
+    pub async fn discard_all(&self, mut numbers: Vec<u64>) -> usize {
+        numbers.retain(|number| self.free(*number).is_some());
+        let discarded = numbers.len();
+        self.remove_rows(numbers).await;
         discarded
     }
 
-    /// Gives its room to others while it is on its way again; its row stays until [`Self::forget`].
-    pub(crate) fn free(&self, number: u64) -> Option<u64> {
-        let freed = self.index().remove(number);
-        if freed.is_some() {
-            self.freed.send_replace(());
+    /// Takes a dead letter out of the index while it is replayed. Its row stays.
+    pub(crate) fn free(&self, number: u64) -> Option<Usage> {
+        self.index().remove(number)
+    }
+
+    /// Undoes [`free`](Self::free).
+    pub(crate) fn restore(&self, number: u64, usage: Usage) {
+        self.index().insert(number, usage);
+    }
+
+    pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {
+        for chunk in numbers.chunks(TOGETHER) {
+            let key = |number: &u64| Table::Dead.key(self.shelf.hash, *number);
+            self.shelf.remove(chunk.iter().map(key).collect::<Vec<_>>()).await;
         }
-        freed
-    }
-
-    /// It did not get on its way: it is a dead letter as before.
-    pub(crate) fn back(&self, number: u64, bytes: u64) {
-        self.index().insert(number, bytes);
-    }
-
-    pub(crate) async fn forget(&self, number: u64) {
-        let key = Table::Dead.key(self.shelf.hash, number);
-        self.shelf.remove([key]).await;
-    }
-
-    pub(crate) fn shelf(&self) -> &Shelf {
-        &self.shelf
-    }
-}
-
-/// A number and its room. Given back when its row was not written.
-#[derive(Debug)]
-struct Place<'a> {
-    letters: &'a Letters,
-    number: u64,
-    /// Older ones that go with its write.
-    overwrites: Vec<u64>,
-    taken: bool,
-}
-
-impl Place<'_> {
-    fn taken(mut self) {
-        self.taken = true;
-        let overwritten = self.overwrites.len() as u64;
-        self.letters
-            .overwritten
-            .fetch_add(overwritten, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Place<'_> {
-    fn drop(&mut self) {
-        if !self.taken {
-            self.letters.free(self.number);
-        }
-    }
-}
-
-/// Counted as waiting while it lives.
-struct Waits<'a>(&'a Letters, &'a AtomicU64);
-
-impl<'a> Waits<'a> {
-    fn new(letters: &'a Letters, count: &'a AtomicU64) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(letters, count)
-    }
-}
-
-impl Drop for Waits<'_> {
-    fn drop(&mut self) {
-        self.1.fetch_sub(1, Ordering::Relaxed);
-        self.0.freed.send_replace(());
     }
 }
 

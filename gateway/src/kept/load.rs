@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::store::{Batch, KeyRange, Write};
-use weida_bridge::{Ledger, RouteId, Store, StoreError};
+use weida_bridge::engine::SpoolContents;
+use weida_bridge::{RouteId, Store, StoreError};
 
 use super::clock::Clock;
 use super::history::History;
@@ -20,6 +21,7 @@ use super::quota::{Keeper, Needs, Quota};
 use super::row::{DeadRow, MessageRow, open};
 use super::shelf::Shelf;
 use super::spool::Spool;
+use super::storage::RouteStorage;
 
 /// Rows of one look at the store. A row may be as large as a message.
 const PAGE: usize = 32;
@@ -32,7 +34,7 @@ const REMOVED_AT_ONCE: usize = 4096;
 pub struct Kept {
     store: Arc<dyn Store>,
     clock: Clock,
-    begun: Instant,
+    is_durable: bool,
     lost: CancellationToken,
     /// Whether any route waits for room.
     needs: Arc<Needs>,
@@ -53,8 +55,6 @@ struct Routes {
     histories: HashMap<RouteHash, Arc<History>>,
     /// One for all that a route keeps: what the store refuses of one is known to the others.
     shelves: HashMap<RouteHash, Arc<Shelf>>,
-    /// A route that is removed may still have messages under way when it is there again.
-    ledgers: HashMap<RouteHash, Arc<Ledger>>,
     quotas: HashMap<RouteHash, Arc<Quota>>,
 }
 
@@ -104,8 +104,7 @@ impl Kept {
                 let of = left.entry(route).or_default();
                 of.letters.next = of.letters.next.max(number + 1);
                 let Some(row) = row else { return };
-                let bytes = row.message.payload.len() as u64;
-                of.letters.insert(number, bytes);
+                of.letters.insert(number, of.letters.usage(&row.message));
                 of.route = row.message.route;
             })
             .await?;
@@ -119,7 +118,7 @@ impl Kept {
         Ok(Self {
             clock: Clock::new(begun, SystemTime::now()),
             store,
-            begun,
+            is_durable: true,
             lost,
             needs: Arc::default(),
             window: None,
@@ -135,6 +134,13 @@ impl Kept {
     #[must_use]
     pub fn remembering(mut self, window: Duration) -> Self {
         self.window = (!window.is_zero()).then_some(window);
+        self
+    }
+
+    /// Sets whether the store survives a restart, which is the default.
+    #[must_use]
+    pub const fn durable(mut self, is_durable: bool) -> Self {
+        self.is_durable = is_durable;
         self
     }
 
@@ -191,30 +197,25 @@ impl Kept {
         Arc::clone(shelf)
     }
 
-    /// The counters of a route.
-    pub(crate) fn ledger(&self, route: &RouteId) -> Arc<Ledger> {
-        let mut routes = self.routes();
-        let ledger = routes.ledgers.entry(hash(route.as_str()));
-        Arc::clone(ledger.or_insert_with(|| Ledger::new(route.clone())))
+    /// Returns the storage for a route's engine. Only one engine of a name may have the spool.
+    pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
+        let shelf = self.shelf(&mut self.routes(), route);
+        Arc::new(RouteStorage {
+            shelf,
+            spool: with_spool.then(|| self.spool(route)),
+            letters: self.letters(route),
+            history: self.history(route),
+            is_durable: self.is_durable,
+            settings: Default::default(),
+        })
     }
 
-    /// The spool of a route; also of one that does not spill any more, as long as something waits there. What an earlier run left is
-    /// counted in `ledger`, the first time.
-    pub(crate) fn spool(
-        &self,
-        route: &RouteId,
-        spills: bool,
-        ledger: &Ledger,
-    ) -> Option<Arc<Spool>> {
+    fn spool(&self, route: &RouteId) -> Arc<Spool> {
         let key = hash(route.as_str());
         let mut routes = self.routes();
-        if let Some(spool) = routes.spools.get(&key) {
-            return Some(Arc::clone(spool));
-        }
         let found = routes.left.get_mut(&key);
         let found = found.map_or_else(Found::default, |left| std::mem::take(&mut left.spool));
         if found.messages > 0 {
-            ledger.found(found.messages, found.bytes);
             info!(
                 code = "RTE007",
                 %route,
@@ -223,21 +224,22 @@ impl Kept {
                 "restored pending messages from the store"
             );
         }
-        (spills || found.messages > 0).then(|| {
-            let numbers = found.numbers.unwrap_or_default();
-            let held = (found.messages, found.bytes);
-            let shelf = self.shelf(&mut routes, route);
-            let spool = Spool::new(shelf, numbers, held, self.begun);
-            if let Some(quota) = routes.quotas.get(&key) {
-                quota.join(key, Keeper::Spool(Arc::downgrade(&spool)));
-            }
-            routes.spools.insert(key, Arc::clone(&spool));
-            spool
-        })
+        let (first, end) = found.numbers.unwrap_or_default();
+        let contents = SpoolContents {
+            range: first..end,
+            messages: found.messages,
+            bytes: found.bytes,
+        };
+        let spool = Spool::new(self.shelf(&mut routes, route), contents);
+        if let Some(quota) = routes.quotas.get(&key) {
+            quota.join(key, Keeper::Spool(Arc::downgrade(&spool)));
+        }
+        routes.spools.insert(key, Arc::clone(&spool));
+        spool
     }
 
     /// The dead letters of a route.
-    pub(crate) fn letters(&self, route: &RouteId) -> Arc<Letters> {
+    fn letters(&self, route: &RouteId) -> Arc<Letters> {
         let key = hash(route.as_str());
         let mut routes = self.routes();
         if let Some(letters) = routes.letters.get(&key) {
@@ -254,7 +256,7 @@ impl Kept {
     }
 
     /// What a route delivered lately, where that is kept.
-    pub(crate) fn history(&self, route: &RouteId) -> Option<Arc<History>> {
+    fn history(&self, route: &RouteId) -> Option<Arc<History>> {
         let window = self.window?;
         let key = hash(route.as_str());
         let mut routes = self.routes();
@@ -301,6 +303,13 @@ impl Kept {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns the name and message count of each spool that no route has opened.
+    pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {
+        let routes = self.routes();
+        let spools = routes.left.values().filter(|left| left.spool.messages > 0);
+        spools.map(|left| (left.route.clone(), left.spool.messages)).collect()
     }
 
     /// Says what belongs to no route of this configuration. It stays where it is until there is a route of that name again.

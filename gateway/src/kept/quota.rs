@@ -66,7 +66,7 @@ impl Keeper {
     /// Payload bytes; `None` when it is gone.
     fn held(&self) -> Option<u64> {
         Some(match self {
-            Self::Spool(spool) => spool.upgrade()?.held().1,
+            Self::Spool(spool) => spool.upgrade()?.held(),
             Self::Letters(letters) => letters.upgrade()?.held().1,
             Self::History(history) => history.upgrade()?.held(),
         })

@@ -1,6 +1,7 @@
 //! Values of the tables that routes have: CBOR maps with short names, so that a later release may add a field; what cannot be
 //! read any more gets a new [`VERSION`].
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,10 +9,22 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weida_bridge::envelope::{SessionRef, Trace};
 use weida_bridge::store::record;
-use weida_bridge::{Envelope, GatewayId, MessageId, Meta, Principal, RouteId, StoreError, Via};
-use weida_core::Topic;
+use weida_bridge::{
+    Envelope, GatewayId, HeaderType, MessageId, Meta, Principal, Space, StoreError, Topic, Via,
+    WEIDA,
+};
 
 use super::clock::Clock;
+use super::shelf::Shelf;
+
+/// The topic syntaxes, by the names that rows use.
+const SYNTAXES: [(&str, &Space); 5] = [
+    ("weida", &WEIDA),
+    ("mqtt", &weida_mqtt::MQTT),
+    ("nats", &weida_nats::NATS),
+    ("amqp", &weida_amqp::AMQP),
+    ("zmq", &weida_zmq::bridge::ZEROMQ),
+];
 
 /// Version of every value here.
 pub(crate) const VERSION: u8 = 1;
@@ -32,6 +45,10 @@ pub(crate) struct MessageRow {
     pub(crate) route: String,
     #[serde(rename = "t")]
     pub(crate) topic: String,
+    /// The syntax of `topic`. Version 0.2 wrote none: its topics are in weida syntax, and are
+    /// already mapped if the route's destination is weida.
+    #[serde(rename = "y", default, skip_serializing_if = "Option::is_none")]
+    syntax: Option<Cow<'static, str>>,
     #[serde(rename = "p")]
     pub(crate) payload: Bytes,
     #[serde(rename = "a")]
@@ -46,6 +63,9 @@ pub(crate) struct MessageRow {
     ordering_key: Option<Bytes>,
     #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) meta: Vec<(Box<str>, Box<str>)>,
+    /// The type code of each header. Empty if all are text.
+    #[serde(rename = "h", default, skip_serializing_if = "Bytes::is_empty")]
+    header_types: Bytes,
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
     via: Vec<[u8; 8]>,
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
@@ -98,9 +118,17 @@ const fn is_false(value: &bool) -> bool {
 }
 
 impl MessageRow {
-    pub(crate) fn new(envelope: &Envelope, clock: &Clock) -> Self {
+    pub(crate) fn new(envelope: &Envelope, shelf: &Shelf) -> Self {
+        let (clock, topic) = (&shelf.clock, &envelope.topic);
+        let syntax = SYNTAXES.iter().find(|(_, syntax)| *syntax == topic.syntax());
+        let types = || envelope.meta.iter_typed().map(|(_, _, kind)| kind.code());
         Self {
-            route: envelope.route.as_str().to_owned(),
+            route: shelf.route.as_str().to_owned(),
+            syntax: syntax.filter(|_| !topic.is_mapped()).map(|(name, _)| (*name).into()),
+            header_types: match types().any(|code| code != 0) {
+                true => types().collect(),
+                false => Bytes::new(),
+            },
             topic: envelope.topic.as_str().to_owned(),
             payload: envelope.payload.clone(),
             received_at: clock.millis(envelope.received_at),
@@ -125,11 +153,19 @@ impl MessageRow {
     }
 
     /// The message again; `None` when a field is nothing that this release could have written.
-    pub(crate) fn envelope(self, route: RouteId, clock: &Clock) -> Option<Envelope> {
-        let topic = Topic::new(self.topic).ok()?;
+    pub(crate) fn envelope(self, clock: &Clock, to_weida: bool) -> Option<Envelope> {
+        let topic = match self.syntax {
+            Some(syntax) => {
+                let (_, syntax) = SYNTAXES.iter().find(|(name, _)| *name == syntax)?;
+                Topic::new(syntax, self.topic)
+            }
+            None if to_weida => Topic::mapped(self.topic),
+            None => Topic::new(&WEIDA, self.topic),
+        };
         let mut meta = Meta::new();
-        for (name, value) in self.meta {
-            meta.push(name, value).ok()?;
+        let types = self.header_types.iter().copied().chain(std::iter::repeat(0));
+        for ((name, value), code) in self.meta.into_iter().zip(types) {
+            meta.push_typed(name, value, HeaderType::from_code(code)).ok()?;
         }
         Some(Envelope {
             content_type: self.content_type,
@@ -148,8 +184,8 @@ impl MessageRow {
             via: Via::claimed(self.via.into_iter().map(GatewayId)),
             at_most_once: self.at_most_once,
             // Its row stays until it has arrived, and is the source that would send it again.
-            source_repeats: true,
-            ..Envelope::new(route, topic, self.payload, clock.instant(self.received_at))
+            redeliverable: true,
+            ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         })
     }
 }
@@ -202,8 +238,7 @@ mod tests {
         let now = Instant::now();
         let clock = Clock::new(now, SystemTime::now());
         let mut before = Envelope::new(
-            "r".into(),
-            Topic::new("a.b").unwrap(),
+            Topic::new(&weida_mqtt::MQTT, "a/b"),
             Bytes::from_static(b"\x00payload"),
             now + Duration::from_secs(1),
         );
@@ -215,7 +250,8 @@ mod tests {
         before.expires_at = Some(now + Duration::from_secs(60));
         before.ordering_key = Some(Bytes::from_static(b"key"));
         before.meta.push("site", "1").unwrap();
-        before.meta.push("site", "2").unwrap();
+        let number = HeaderType::from_code(b'i');
+        before.meta.push_typed("site", "2", number).unwrap();
         before.via.push(GatewayId([3; 8])).unwrap();
         before.peer_was = Some("sha256:00".into());
         before.session = Some(Arc::new(SessionRef {
@@ -225,13 +261,15 @@ mod tests {
             foreign: "id".into(),
             address: None,
         }));
-        let row = MessageRow::new(&before, &clock);
+        let store = crate::kept::tests::Disk::new().store();
+        let shelf = Shelf::new(store, clock, "r".into(), Default::default(), Arc::default());
+        let row = MessageRow::new(&before, &shelf);
         let value = seal(b"key", &row);
         let read: MessageRow = open(b"key", &value).unwrap();
-        let after = read.envelope("r".into(), &clock).unwrap();
+        let after = read.envelope(&clock, true).unwrap();
         assert_eq!(
-            (&after.payload, after.topic.as_str(), &after.content_type),
-            (&before.payload, "a.b", &before.content_type)
+            (&after.payload, &after.topic, &after.content_type),
+            (&before.payload, &before.topic, &before.content_type)
         );
         assert_eq!((&after.trace, &after.meta), (&before.trace, &before.meta));
         assert_eq!(
@@ -244,6 +282,6 @@ mod tests {
             (Some("sha256:00".into()), None)
         );
         assert_eq!(after.id, before.id, "a destination knows it again");
-        assert!(after.source_repeats);
+        assert!(after.redeliverable);
     }
 }

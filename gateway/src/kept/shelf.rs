@@ -38,14 +38,14 @@ pub(crate) struct Shelf {
 
 /// Waits that grow.
 #[derive(Debug)]
-pub(crate) struct Pause(Duration);
+struct Pause(Duration);
 
 impl Pause {
-    pub(crate) const fn new() -> Self {
+    const fn new() -> Self {
         Self(ASK_AGAIN.0)
     }
 
-    pub(crate) async fn wait(&mut self) {
+    async fn wait(&mut self) {
         sleep(self.0).await;
         self.0 = (self.0 * 2).min(ASK_AGAIN.1);
     }

@@ -333,6 +333,12 @@ pub const CODES: &[Code] = &[
          logged.",
     ),
     code(
+        "RTE015",
+        "A route's engine panicked and was restarted.",
+        "This is a bug; please report it. The route's messages returned to their sources or to \
+         the spool.",
+    ),
+    code(
         "STO001",
         "A write to the store failed.",
         "Check whether the disk is full, read-only or failing. Messages that must be stored wait \

@@ -9,8 +9,8 @@ use weida_bridge::metrics::{
 
 use super::page::Page;
 use crate::grants::Refusals;
-use crate::policy::stats::LoopKind;
 use crate::route::RouteHandle;
+use crate::route::stats::LoopKind;
 use crate::state::Value;
 
 #[expect(
@@ -19,8 +19,8 @@ use crate::state::Value;
 )]
 pub(super) fn route(page: &mut Page, route: &RouteHandle) {
     let id = route.id().as_str();
-    let row = route.parts().ledger.snapshot();
-    let stats = &route.parts().stats;
+    let row = route.engine().counters();
+    let stats = route.stats();
     let now = Instant::now();
     let plain: &[(&str, &str)] = &[("route", id)];
     let mut counter = |metric: names::Metric, labels: &[(&str, &str)], count| {
@@ -49,7 +49,7 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
     }
     for cause in RetryCause::ALL.iter().copied() {
         let labels = [("route", id), ("cause", cause.as_str())];
-        counter(names::ROUTE_RETRIES, &labels, stats.retries(cause));
+        counter(names::ROUTE_RETRIES, &labels, row.retries(cause));
     }
     for cause in RefusedCause::ALL.iter().copied() {
         let labels = [("route", id), ("cause", cause.as_str())];
@@ -59,21 +59,17 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
         let labels = [("route", id), ("how", kind.as_str())];
         counter(names::LOOP_SUPPRESSED, &labels, stats.loops(kind));
     }
-    counter(
-        names::ROUTE_RETRY_BUDGET_EXHAUSTED,
-        plain,
-        stats.budget_exhaustions(),
-    );
+    counter(names::ROUTE_REQUEUED, plain, row.requeued);
     counter(
         names::ROUTE_DUPLICATES_POSSIBLE,
         plain,
-        stats.duplicates_possible(),
+        row.duplicates_possible,
     );
-    let suppressed = stats.duplicates_suppressed();
+    let suppressed = row.duplicates_suppressed;
     counter(names::ROUTE_DUPLICATES_SUPPRESSED, plain, suppressed);
     counter(names::NAMES_RESPELLED, plain, stats.names_respelled());
     counter(names::ROUTE_REDIALS, plain, stats.redials());
-    let overwritten = route.parts().kept.letters.as_ref();
+    let overwritten = route.letters();
     let overwritten = overwritten.map_or(0, |it| it.overwritten());
     counter(names::ROUTE_DEAD_LETTERS_REMOVED, plain, overwritten);
     for cause in ReportLossCause::ALL.iter().copied() {
@@ -99,8 +95,8 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
     gauge(names::ROUTE_IN_FLIGHT, plain, row.in_flight as f64);
     gauge(names::ROUTE_QUEUED, plain, row.queued as f64);
     gauge(names::ROUTE_QUEUED_BYTES, plain, row.queued_bytes as f64);
-    gauge(names::ROUTE_SPOOLED_BYTES, plain, row.shelved_bytes as f64);
-    let letters = route.parts().kept.letters.as_ref();
+    gauge(names::ROUTE_SPOOLED_BYTES, plain, row.spooled_bytes as f64);
+    let letters = route.letters();
     let held = letters.map_or(0, |it| it.held().0);
     gauge(names::ROUTE_DEAD_LETTERS, plain, held as f64);
     let outbox = route.pusher();
@@ -123,18 +119,18 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
             f64::from(u8::from(state == is)),
         );
     }
-    let tenant = route.config().tenant.as_deref().unwrap_or_default();
+    let tenant = route.config().route.tenant.as_deref().unwrap_or_default();
     let labels = [("route", id), ("tenant", tenant)];
     gauge(names::ROUTE_TENANT, &labels, 1.0);
-    let is = route.terms().flow.breaker_state();
+    let is = route.engine().breaker_state();
     for state in BreakerState::ALL.iter().copied() {
         let labels = [("route", id), ("state", state.as_str())];
         let on = f64::from(u8::from(state == is));
         gauge(names::ROUTE_BREAKER_STATE, &labels, on);
     }
     for (metric, histogram) in [
-        (names::ROUTE_LATENCY, stats.latency()),
-        (names::ROUTE_ATTEMPT, stats.attempt_time()),
+        (names::ROUTE_LATENCY, &route.engine().latency()),
+        (names::ROUTE_ATTEMPT, &route.engine().attempt_time()),
     ] {
         page.put(metric, plain, histogram.into());
     }

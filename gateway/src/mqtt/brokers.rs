@@ -13,12 +13,12 @@ use weida_bridge::metrics as names;
 use weida_bridge::{Fabric, GatewayId, RouteId, Scope};
 use weida_mqtt::StoredBrokers;
 use weida_mqtt::client::{
-    BrokerMetrics, BrokerRenewal, BrokerRenewer, BrokerSink, BrokerSource, BrokerState,
+    self, BrokerMetrics, BrokerRenewal, BrokerRenewer, BrokerSink, BrokerSource, BrokerState,
     ConnectorConfig, MqttConnector, Unchanged,
 };
+use weida_mqtt::codec::ClientId;
 use weida_mqtt::config::{ConfigError, Refused, ReplyMode, TopicFilter};
 
-use super::voice::Voice;
 use super::{at, sample};
 use crate::config::Config;
 use crate::config::settings::Change;
@@ -48,7 +48,6 @@ struct One {
     required: bool,
     metrics: Arc<BrokerMetrics>,
     renewer: BrokerRenewer,
-    voice: Arc<Voice>,
     stop: CancellationToken,
 }
 
@@ -136,12 +135,11 @@ impl Dialled {
         required: bool,
         adapters: &mut Scope,
     ) -> Result<(), String> {
-        let voice = Voice::new(&self.0.fabric);
-        let seam = Arc::clone(&voice) as Arc<dyn Fabric>;
+        let fabric = Arc::clone(&self.0.fabric) as Arc<dyn Fabric>;
         let kept = self.kept().as_mut().map(|it| it.take(name));
         let connector = match kept {
-            Some(kept) => MqttConnector::with_store(config, seam, kept),
-            None => MqttConnector::new(config, seam),
+            Some(kept) => MqttConnector::with_store(config, fabric, kept),
+            None => MqttConnector::new(config, fabric),
         };
         let connector = connector.map_err(|refused| line(&refused))?;
         let Some((_, metrics)) = connector.metrics().pop() else {
@@ -155,7 +153,6 @@ impl Dialled {
             required,
             metrics,
             renewer: connector.renewer(),
-            voice,
             stop: stop.clone(),
         };
         let mut brokers = Vec::clone(&self.0.brokers.load());
@@ -230,7 +227,6 @@ impl Dialled {
                 one.renewer.leave();
             }
             retired.then_stop(&one.name, &one.stop, adapters);
-            one.voice.end();
             self.gone().insert(one.name);
         }
         for one in &mut brokers {
@@ -326,7 +322,7 @@ fn view(name: &Arc<str>, metrics: &BrokerMetrics, required: bool) -> BrokerView 
             false => "3.1.1".into(),
         }),
         state: status.state.as_str(),
-        reason: status.reason,
+        reason: status.reason.map(Into::into),
         since: status.since,
         connects: metrics.connects.get(),
         in_flight: metrics.in_flight.get(),
@@ -351,18 +347,25 @@ pub(crate) fn translate(config: &Config, own: GatewayId) -> Result<ConnectorConf
     let (mut sources, mut sinks) = (Vec::new(), Vec::new());
     for route in &config.routes {
         if let Some(ForeignEnd::Broker(end)) = route.from.foreign() {
-            sources.push(source(route, end)?);
+            sources.push(source(config, route, end)?);
         }
         if let Some(ForeignEnd::Broker(end)) = route.to.foreign() {
             sinks.push(sink(route, end));
         }
     }
+    let configured: Vec<_> = config.brokers.iter().filter_map(Broker::mqtt).collect();
+    let mut brokers = Vec::new();
+    for (index, &broker) in configured.iter().enumerate() {
+        let readers = sources.iter().filter(|source| source.broker == broker.name);
+        let limits = readers.map(|source| source.route.max_message_bytes);
+        brokers.push(client::Broker {
+            client_id: client_id(broker, &configured[..index], own),
+            max_message_bytes: limits.fold(broker.max_message_bytes, usize::max),
+            ..broker.clone()
+        });
+    }
     Ok(ConnectorConfig {
-        brokers: config
-            .brokers
-            .iter()
-            .filter_map(|it| it.mqtt().cloned())
-            .collect(),
+        brokers,
         sources,
         sinks,
         gateway_id: own.0,
@@ -370,7 +373,23 @@ pub(crate) fn translate(config: &Config, own: GatewayId) -> Result<ConnectorConf
     })
 }
 
-fn source(route: &RouteConfig, end: &BrokerEnd) -> Result<BrokerSource, String> {
+/// Returns the configured client ID, or one that is derived from the gateway's identity.
+///
+/// If an `earlier` broker table has the same address, the broker's name keeps the sessions apart.
+fn client_id(broker: &client::Broker, earlier: &[&client::Broker], own: GatewayId) -> ClientId {
+    let shares_server = earlier.iter().any(|other| {
+        other.client_id_is_default && other.addrs.iter().any(|addr| broker.addrs.contains(addr))
+    });
+    let derived = match shares_server {
+        true => format!("weida-{own}-{}", broker.name),
+        false => format!("weida-{own}"),
+    };
+    let derived = ClientId::parse(&derived).ok();
+    let derived = derived.filter(|_| broker.client_id_is_default);
+    derived.unwrap_or_else(|| broker.client_id.clone())
+}
+
+fn source(config: &Config, route: &RouteConfig, end: &BrokerEnd) -> Result<BrokerSource, String> {
     let filter = end.filter.as_deref().unwrap_or("#");
     let wanted = match &end.shared {
         Some(group) => format!("$share/{group}/{filter}"),
@@ -381,18 +400,23 @@ fn source(route: &RouteConfig, end: &BrokerEnd) -> Result<BrokerSource, String> 
     Ok(BrokerSource {
         qos: end.qos,
         max_pending_replies: route.max_pending_replies,
-        drop_meta: route.transform.drop_meta.clone(),
+        is_two_way: config.routes.iter().any(|other| {
+            other.source_location.is(&route.sink_location)
+                && other.sink_location.is(&route.source_location)
+        }),
         ..BrokerSource::new(route.route.clone(), &end.broker, filter)
     })
 }
 
 fn sink(route: &RouteConfig, end: &BrokerEnd) -> BrokerSink {
     BrokerSink {
-        filter: route.source_filter().into(),
         qos: end.qos,
         retain: end.retain,
         reply: end.reply.unwrap_or(ReplyMode::ResponseTopic),
-        max_pending_replies: route.max_pending_replies,
-        ..BrokerSink::new(route.told_outward(), &end.broker)
+        // A broker may have consumers that are not subscribers, such as a rule engine, so by
+        // default its PUBACK is a delivery.
+        needs_subscriber: route.sets_on_unroutable
+            && !matches!(route.from.foreign(), Some(ForeignEnd::Letters(_))),
+        ..BrokerSink::new(route.sink_route(), &end.broker)
     }
 }

@@ -13,6 +13,7 @@ use weida_bridge::RouteId;
 use weida_bridge::metrics::{RefusedCause, RouteState};
 use weida_bridge::pressure::Level;
 
+use crate::kept::RouteStorage;
 use super::State;
 use super::machine::near_file_limit;
 
@@ -22,6 +23,8 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 /// How long that alarm stands: a step has no end of its own.
 const STEP_STANDS: Duration = Duration::from_mins(10);
+/// How long an eviction of dead letters remains an alarm.
+const EVICTION_STANDS: Duration = Duration::from_secs(3600);
 /// Alarms remembered.
 const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
@@ -176,7 +179,7 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
         .collect();
     for broker in state.brokers() {
         if broker.state != "running" && now >= broker.since + PATIENCE {
-            let reason = broker.reason.unwrap_or("not connected");
+            let reason = broker.reason.as_deref().unwrap_or("not connected");
             found.push(alarm("broker_down", &broker.name, reason.to_owned()));
         }
     }
@@ -204,11 +207,23 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
         found.push(alarm("sessions_not_kept", "store", message.to_owned()));
     }
     for route in state.routes().iter() {
-        let kept = &route.parts().kept;
-        if kept.spool.as_ref().is_some_and(|it| it.is_refused()) {
+        let name = route.id().as_str();
+        if route.storage().is_some_and(RouteStorage::is_full) {
             let message = "the store is full; new messages wait at the source";
-            found.push(alarm("store_full", route.id().as_str(), message.to_owned()));
+            found.push(alarm("store_full", name, message.to_owned()));
         }
+        let evicted = route.letters().and_then(|letters| letters.last_eviction());
+        if evicted.is_some_and(|at| now < at + EVICTION_STANDS) {
+            let message = "the dead-letter queue is full; older dead letters are being evicted";
+            found.push(alarm("dead_letters_evicted", name, message.to_owned()));
+        }
+    }
+    for (name, messages) in state.orphaned_spools() {
+        let message = format!(
+            "the spool holds {messages} messages for a route that is not configured; \
+             add a route with this name to send them"
+        );
+        found.push(alarm("spool_orphaned", &name, message));
     }
     if state.pressure() != Level::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";
@@ -288,7 +303,7 @@ mod tests {
                 protocol: "mqtt",
                 version: None,
                 state: "connecting",
-                reason: Some("refused"),
+                reason: Some("refused".into()),
                 since,
                 connects: 0,
                 in_flight: 0,

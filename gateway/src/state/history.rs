@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::LedgerSnapshot;
+use weida_bridge::Counters;
 
 use super::pulse::Rate;
 
@@ -77,7 +77,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(row: LedgerSnapshot, now: Instant) -> Self {
+    pub(super) fn new(row: Counters, now: Instant) -> Self {
         Self {
             looks: 0,
             quarter: Span::new(Past::Quarter, row, now),
@@ -86,7 +86,7 @@ impl History {
     }
 
     /// Adds a point where one is due, and says how much moved since the last look; nothing when no time has passed.
-    pub(super) fn look(&mut self, row: LedgerSnapshot, now: Instant) -> Option<Rate> {
+    pub(super) fn look(&mut self, row: Counters, now: Instant) -> Option<Rate> {
         let rate = self.quarter.add(row, now)?;
         self.looks += 1;
         if self.looks.is_multiple_of(Past::Day.seconds()) {
@@ -124,7 +124,7 @@ impl History {
 #[derive(Debug)]
 struct Span {
     past: Past,
-    before: LedgerSnapshot,
+    before: Counters,
     at: Instant,
     /// Points so far, forgotten ones too.
     added: u64,
@@ -141,7 +141,7 @@ struct LostThen {
 }
 
 impl Span {
-    const fn new(past: Past, before: LedgerSnapshot, at: Instant) -> Self {
+    const fn new(past: Past, before: Counters, at: Instant) -> Self {
         Self {
             past,
             before,
@@ -157,12 +157,12 @@ impl Span {
         clippy::cast_possible_truncation,
         reason = "rates are read by people"
     )]
-    fn add(&mut self, row: LedgerSnapshot, now: Instant) -> Option<Rate> {
+    fn add(&mut self, row: Counters, now: Instant) -> Option<Rate> {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
         if passed <= 0.0 {
             return None;
         }
-        let per_second = |count: fn(&LedgerSnapshot) -> u64| {
+        let per_second = |count: fn(&Counters) -> u64| {
             count(&row).saturating_sub(count(&self.before)) as f64 / passed
         };
         let rate = Rate {
@@ -228,7 +228,7 @@ impl Span {
 mod tests {
     use std::time::Duration;
 
-    use weida_bridge::{DropCause, Ledger, RouteId};
+    use weida_bridge::{DropCause, Engine, Outcome};
 
     use super::*;
 
@@ -237,16 +237,16 @@ mod tests {
     /// One message a second is lost: each scale keeps its own number of points, and forgets what was lost with them.
     #[tokio::test(start_paused = true)]
     async fn gateway_5_the_past_has_two_scales_and_two_bounds() {
-        let (ledger, begun) = (Ledger::new(RouteId::new("up")), Instant::now());
-        let mut history = History::new(ledger.snapshot(), begun);
+        let (engine, begun) = (Engine::new("up".into(), None), Instant::now());
+        let mut history = History::new(engine.counters(), begun);
         let mut now = begun;
         for _ in 0..1000 {
             now += SECOND;
-            ledger.lost(7, DropCause::QueueFull);
-            let rate = history.look(ledger.snapshot(), now).unwrap();
+            engine.discard(7, &Outcome::Dropped(DropCause::QueueFull));
+            let rate = history.look(engine.counters(), now).unwrap();
             assert!((rate.dropped - 1.0).abs() < 0.01 && (rate.received_bytes - 7.0).abs() < 0.1);
         }
-        assert_eq!(history.look(ledger.snapshot(), now), None);
+        assert_eq!(history.look(engine.counters(), now), None);
         let seconds = history.track(Past::Quarter);
         assert_eq!((seconds.received.len(), seconds.lost.len()), (900, 900));
         assert_eq!((seconds.lost[0].ago, seconds.lost[899].ago), (899, 0));
@@ -258,12 +258,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn gateway_5_a_quiet_second_has_lost_nothing() {
-        let ledger = Ledger::new(RouteId::new("up"));
-        let mut history = History::new(ledger.snapshot(), Instant::now());
-        ledger.lost(1, DropCause::Loop);
+        let engine = Engine::new("up".into(), None);
+        let mut history = History::new(engine.counters(), Instant::now());
+        engine.discard(1, &Outcome::Dropped(DropCause::Loop));
         let now = Instant::now() + SECOND;
-        assert!(history.look(ledger.snapshot(), now).is_some());
-        assert!(history.look(ledger.snapshot(), now + SECOND).is_some());
+        assert!(history.look(engine.counters(), now).is_some());
+        assert!(history.look(engine.counters(), now + SECOND).is_some());
         assert!(history.newest_lost().is_empty());
         assert_eq!((history.lost_within(1), history.lost_within(2)), (0, 1));
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_bridge::metrics::RouteState;
-use weida_bridge::{LedgerSnapshot, RouteId};
+use weida_bridge::{Counters, RouteId};
 
 use super::State;
 use super::alarms::{Alarm, Alarms, PATIENCE, RaisedAlarm, time};
@@ -63,7 +63,7 @@ struct Beat {
     since: Instant,
     rate: Rate,
     history: History,
-    row: LedgerSnapshot,
+    row: Counters,
     last_error: Option<LastError>,
 }
 
@@ -137,7 +137,7 @@ impl Pulse {
         // A reload may have taken some away.
         routes.retain(|id, _| all.iter().any(|route| route.id() == id));
         for route in all.iter() {
-            let row = route.parts().ledger.snapshot();
+            let row = route.engine().counters();
             let (is, reason) = route.state(now);
             let beat = routes.entry(route.id().clone()).or_insert_with(|| Beat {
                 state: is,
@@ -147,7 +147,7 @@ impl Pulse {
                 row,
                 last_error: None,
             });
-            let stands = reason.filter(|_| is_stuck(is)).map(str::to_owned);
+            let stands = reason.as_deref().filter(|_| is_stuck(is)).map(str::to_owned);
             if let Some(error) = stands.or_else(|| loss(&beat.row, &row)) {
                 beat.last_error = Some(LastError::now(error));
             }
@@ -156,7 +156,7 @@ impl Pulse {
                 // A message now and then is no news.
                 let is_well = |it| matches!(it, RouteState::Idle | RouteState::Flowing);
                 if !(is_well(is) && is_well(beat.state)) {
-                    info!(code = "RTE014", route = %route.id(), state = is.as_str(), reason, "route state changed");
+                    info!(code = "RTE014", route = %route.id(), state = is.as_str(), reason = reason.as_deref(), "route state changed");
                 }
 
                 (beat.state, beat.since) = (is, now);
@@ -202,7 +202,7 @@ impl Pulse {
             // It came and went between two looks.
             let was_away = seen.was_running && broker.connects > seen.connects;
             let short = was_away.then_some("connection lost and immediately re-established");
-            if let Some(error) = broker.reason.or(short) {
+            if let Some(error) = broker.reason.as_deref().or(short) {
                 seen.last_error = Some(LastError::now(error));
             }
             (seen.connects, seen.was_running) = (broker.connects, broker.state == "running");
@@ -217,12 +217,12 @@ impl Pulse {
 const fn is_stuck(state: RouteState) -> bool {
     matches!(
         state,
-        RouteState::Blocked | RouteState::Retrying | RouteState::Broken
+        RouteState::Blocked | RouteState::Retrying | RouteState::Failing | RouteState::Broken
     )
 }
 
 /// Why a message was given up between two looks, if one was.
-fn loss(before: &LedgerSnapshot, now: &LedgerSnapshot) -> Option<String> {
+fn loss(before: &Counters, now: &Counters) -> Option<String> {
     let ends = [
         ("dead letter", &before.dead_lettered, &now.dead_lettered),
         ("dropped", &before.dropped, &now.dropped),

@@ -41,6 +41,7 @@ pub(super) async fn open(
     let tenants = config.tenants.iter();
     let parts = tenants.filter_map(|it| Some((Arc::clone(&it.name), it.store_bytes?)));
     let kept = kept
+        .durable(on_disk)
         .remembering(config.store.replay_window)
         .shared_by(parts);
     Ok(Left {

@@ -17,8 +17,6 @@ use weida_bridge::pressure::Level;
 
 use crate::config::valid::MemoryLimits;
 use crate::fabric::GatewayFabric;
-use crate::policy::admission::{Room, Squeezed};
-use crate::route::RouteHandle;
 use crate::state::resident_bytes;
 
 /// How often it is looked at the least, and at the most.
@@ -52,7 +50,7 @@ pub(super) async fn watch(
 ) {
     let pressure = fabric.pressure();
     let mut until_next = Duration::ZERO;
-    let mut squeezed = Vec::new();
+    let set_routes = |level| fabric.routes().iter().for_each(|route| route.set_pressure(level));
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -68,29 +66,16 @@ pub(super) async fn watch(
         let level = next(before, used, limits);
         if level != before {
             pressure.set(level);
-            // Given back first, so that a lower level never waits for a higher one.
-            squeezed.clear();
             tell(level, used, limits);
         }
-        if level > Level::None {
-            squeeze(&mut squeezed, &fabric.routes(), level);
+        // Set again at every check, because a reload may have added routes.
+        if level.max(before) > Level::None {
+            set_routes(level);
         }
     }
     // Whatever waits in routes goes out during the drain.
     pressure.set(Level::None);
-}
-
-/// By their rooms, not by their names: a reload may give a route another one.
-fn squeeze(squeezed: &mut Vec<(Arc<Room>, Squeezed)>, routes: &[Arc<RouteHandle>], level: Level) {
-    let has = |route: &RouteHandle, room: &Arc<Room>| Arc::ptr_eq(&route.parts().room, room);
-    squeezed.retain(|(room, _)| routes.iter().any(|route| has(route, room)));
-    for route in routes {
-        if !squeezed.iter().any(|(room, _)| has(route, room))
-            && let Some(less) = route.squeeze(level)
-        {
-            squeezed.push((Arc::clone(&route.parts().room), less));
-        }
-    }
+    set_routes(Level::None);
 }
 
 fn tell(level: Level, used: u64, limits: MemoryLimits) {
@@ -110,7 +95,6 @@ fn tell(level: Level, used: u64, limits: MemoryLimits) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Input, load_text};
 
     /// Up at each bound, and down only when there is air again.
     #[test]
@@ -144,28 +128,5 @@ mod tests {
             pause(16 * GIB - 250_000_000, roomy),
             Duration::from_millis(100)
         );
-    }
-
-    #[tokio::test]
-    async fn gateway_9_a_reload_is_no_way_out_of_the_squeeze() {
-        let text = r#"
-            gateway.data_dir = "data"
-            listen = [{ name = "weida", protocol = "weida", bind = "127.0.0.1:0" }]
-            broker = [{ name = "b", protocol = "mqtt", url = "mqtt://localhost" }]
-            route = [{ name = "r", from = { weida = "/in", pattern = "pull" }, to = { broker = "b" } }]
-        "#;
-        let loaded = load_text(&Input::default(), Some(text.to_owned()), |_| Vec::new());
-        let mut config = loaded.unwrap().0.routes.remove(0);
-        let (own, cut) = (weida_bridge::GatewayId([1; 8]), CancellationToken::new());
-        let now = tokio::time::Instant::now();
-        let old = RouteHandle::new(config.clone(), own, cut.clone(), now, None);
-        config.in_flight += 1;
-        let new = RouteHandle::renewed(&old, config, own, cut, None);
-        let mut squeezed = Vec::new();
-        for route in [&old, &new, &new] {
-            squeeze(&mut squeezed, std::slice::from_ref(route), Level::High);
-            assert_eq!(squeezed.len(), 1);
-            assert!(Arc::ptr_eq(&squeezed[0].0, &route.parts().room));
-        }
     }
 }

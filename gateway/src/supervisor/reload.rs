@@ -181,7 +181,7 @@ impl Running {
             Err(refused) => return Prepared::Rejected(vec![failed(refused)]),
         };
         compared.spread(&config, &mut others);
-        let draft = match self.fabric.prepare(&config, self.own, &others) {
+        let draft = match self.fabric.prepare(&config, &others) {
             Ok(draft) => draft,
             Err(error) => {
                 let path = format!("route.{}", error.route);

@@ -158,7 +158,7 @@ pub(super) async fn serve(
                 logging::tick(now);
                 watch.look(&running.state, now);
                 if let Some(broker) = state.unreached().filter(|_| now >= begun + STRICT_START) {
-                    error!(code = "LIF013", broker = &*broker.name, err = broker.reason, "broker unreachable at startup");
+                    error!(code = "LIF013", broker = &*broker.name, err = broker.reason.as_deref(), "broker unreachable at startup");
                     failed.cancel();
                 }
             }

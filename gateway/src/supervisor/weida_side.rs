@@ -68,6 +68,7 @@ pub(super) fn runtime() -> Result<Runtime, weida::Error> {
     Runtime::new(RuntimeConfig {
         // Sources wait for them, and on a route that keeps an order so does the next message.
         prompt_receipts: true,
+        private_capability: Some(crate::fabric::CAPABILITY),
         ..RuntimeConfig::default()
     })
 }

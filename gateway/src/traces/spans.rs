@@ -10,7 +10,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 use tokio::time::Instant;
-use weida_bridge::{DropCause, FabricError, FabricErrorKind, Level, Outcome};
+use weida_bridge::{DropCause, Level, Outcome};
 
 use super::{Batch, Ending, Hop};
 use crate::config::valid::{End, ForeignEnd};
@@ -118,21 +118,16 @@ fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span
 }
 
 /// The level that a message reached, or the cause for which it reached none.
-pub(super) fn outcome(result: &Result<Outcome, FabricError>) -> Result<&'static str, &'static str> {
-    let cause = match result {
-        Ok(Outcome::Filtered) => return Ok("filtered"),
-        Ok(Outcome::Indeterminate) => return Err("indeterminate"),
-        Ok(Outcome::Expired) => DropCause::Expired,
-        Ok(Outcome::Refused(refusal)) => refusal.cause(),
-        Ok(Outcome::Dropped(cause) | Outcome::DeadLettered(cause)) => *cause,
-        Ok(Outcome::Fanned {
-            copies: 0,
-            dropped: 0,
-        }) => DropCause::NoSubscriber,
-        Ok(Outcome::Fanned { copies: 0, .. }) => DropCause::QueueFull,
-        Ok(outcome) => return Ok(outcome.reached().map_or("sent", Level::as_str)),
-        Err(error) if error.kind() == FabricErrorKind::Closed => DropCause::Shutdown,
-        Err(_) => DropCause::Internal,
+pub(super) fn outcome(outcome: &Outcome) -> Result<&'static str, &'static str> {
+    let cause = match outcome {
+        Outcome::Filtered | Outcome::Fanned { copies: 0, dropped: 0 } => return Ok("filtered"),
+        Outcome::Indeterminate => return Err("indeterminate"),
+        Outcome::Unavailable => return Err("requeued"),
+        Outcome::Expired => DropCause::Expired,
+        Outcome::Refused(refusal) => refusal.cause(),
+        Outcome::Dropped(cause) | Outcome::DeadLettered(cause) => *cause,
+        Outcome::Fanned { copies: 0, .. } => DropCause::QueueFull,
+        outcome => return Ok(outcome.reached().map_or("sent", Level::as_str)),
     };
     Err(cause.as_str())
 }

@@ -1,6 +1,7 @@
 //! Routes between two foreign ends: which pairs there are, and what they may promise. `[gateway.md 1] [reconciled 4, R6, R7]`
 
-use weida_bridge::{AckOn, DeliveryClass, Pattern};
+use weida_bridge::{AckOn, DeliveryClass};
+use weida_gateway::config::valid::Overflow;
 
 use super::{codes, load_with};
 
@@ -82,20 +83,14 @@ fn gateway_1_every_pair_of_foreign_ends_is_a_route_or_refused() {
             if let Ok((config, _)) = load_with(&text, &[]) {
                 let route = &config.routes[0];
                 legal += 1;
-                let asks = route.route.pattern == Pattern::Request;
-                assert_eq!(
-                    asks,
-                    route.outward().pattern == Pattern::Reply,
-                    "{from} to {to}"
-                );
-                asking += usize::from(asks);
+                asking += usize::from(route.route.is_request);
             }
         }
     }
     assert_eq!((legal, asking), (25, 5));
 }
 
-/// The default promise holds where the source waits and the destination answers, and nowhere else.
+/// At-least-once holds where the source waits and the destination answers, and nowhere else.
 #[test]
 fn reconciled_4_a_promise_needs_both_ends() {
     for (from, to, kept) in [
@@ -105,7 +100,7 @@ fn reconciled_4_a_promise_needs_both_ends() {
         ("pull", "mosquitto", false),
     ] {
         let text = with(&format!(
-            "from = {}\nto = {}",
+            "from = {}\nto = {}\ndelivery = \"at-least-once\"",
             end(from, true),
             end(to, false)
         ));
@@ -142,14 +137,17 @@ fn r7_a_zeromq_subscriber_names_what_it_drops() {
             ends.0, ends.1
         ))
     };
-    assert_eq!(codes(load_with(&route(""), &[])), ["E040"]);
+    let (config, _) = load_with(&route(""), &[]).unwrap();
+    assert_eq!(config.routes[0].overflow, Overflow::DropNewest);
+    let blocks = route("overflow = \"block\"");
+    assert_eq!(codes(load_with(&blocks, &[])), ["E040"]);
     assert_eq!(
         codes(load_with(&route("overflow = \"drop-oldest\""), &[])),
         [""; 0]
     );
 }
 
-/// Two ways over the same names: a 5.0 broker is told whose they were; 3.1.1 and ZeroMQ can't be. `[gateway.md 8.2]`
+/// Two ways over the same names: loop marks come back from brokers of both MQTT versions. `[gateway.md 8.2]`
 #[test]
 fn gateway_8_2_circles_past_weida_are_found() {
     let both = |broker: &str, names: &str| {
@@ -164,7 +162,7 @@ to = {{ broker = "{broker}" }}"##
         codes(load_with(&with(&route), &[]))
     };
     assert_eq!(both("mosquitto", "x"), [""; 0]);
-    assert_eq!(both("old", "x"), ["E039"]);
+    assert_eq!(both("old", "x"), [""; 0]);
     assert_eq!(both("old", "y"), [""; 0]);
 }
 

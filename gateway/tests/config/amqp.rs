@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida_amqp::amqp10::client::Mechanism as NodeMechanism;
 use weida_amqp::amqp091::{Mechanism, QueueKind, ReplyVia, Topology};
-use weida_bridge::{AckOn, Pattern};
+use weida_bridge::AckOn;
 use weida_gateway::config::Config;
 use weida_gateway::config::valid::{End, ForeignEnd, NodeReply};
 
@@ -27,7 +27,7 @@ name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
-amqp = { strict_terminus = true, disclose = true, max_hold = "1m" }
+amqp = { strict_terminus = true, disclose = true }
 
 [[broker]]
 name = "rabbit"
@@ -43,7 +43,7 @@ amqp = { idle_timeout = "1m" }
 
 [[route]]
 name = "bus-in"
-from = { broker = "bus", address = "/queues/invoices", credit = 64, settle = "second", max_hold = "1m" }
+from = { broker = "bus", address = "/queues/invoices", credit = 64, settle = "second" }
 to = { weida = "weida://hub:7443/invoices", pattern = "push" }
 
 [[route]]
@@ -60,7 +60,7 @@ delivery = "at-most-once"
 
 [[route]]
 name = "orders-in"
-from = { broker = "rabbit", queue = "orders", prefetch = 64, max_hold = "5m" }
+from = { broker = "rabbit", queue = "orders", prefetch = 64 }
 to = { weida = "weida://hub:7443/orders", pattern = "push" }
 
 [[route]]
@@ -136,7 +136,6 @@ fn amqp_18_the_complete_example_is_good() {
     assert!(rabbit.set_user_id && !rabbit.allow_cc);
     let (_, listen) = config.amqp_listeners().next().unwrap();
     assert_eq!(&*listen.container_id, "gw-7");
-    assert_eq!(listen.max_hold, Duration::from_secs(60));
     assert!(listen.strict_terminus && !listen.require_filters);
     assert!((16..=1024).contains(&listen.max_sessions));
 
@@ -185,7 +184,6 @@ fn amqp_18_the_complete_example_is_good() {
     // The queue is one of ours, so that a confirmation of its broker is worth more.
     let across = config.routes.last().unwrap();
     assert_eq!(across.route.ack_on, AckOn::Stored);
-    assert_eq!(across.onward.as_ref().unwrap().pattern, Pattern::Pull);
     // Each try may take as long as a broker needs to sync its disk.
     assert_eq!(across.attempt_timeout, Duration::from_secs(30));
 }
@@ -196,7 +194,12 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
     let good = EXAMPLE.replace("/events/{1}", "/events");
     for (written, instead, code) in [
         ("prefetch = 64", "prefetch = 0", "E007"),
-        ("max_hold = \"5m\"", "max_hold = \"30m\"", "E041"),
+        // The queue may have no dead letter exchange.
+        (
+            "prefetch = 64 }",
+            "prefetch = 64 }\ndead_letter = { to = \"broker\" }",
+            "E057",
+        ),
         // Nobody sees what is behind the exchange.
         (", sink_durability = \"stored\"", "", "E037"),
         ("ack_on = \"accepted\"", "ack_on = \"stored\"", "E037"),
@@ -216,11 +219,6 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
         ("type = \"quorum\"", "type = \"fanout\"", "E008"),
         ("key = \"eu.*.#\"", "key = 7", "E005"),
         ("x-max-length = 1000", "x-max-length = 0.5", "E005"),
-        (
-            "queue = \"orders\"",
-            "queue = \"orders\", stream_offset = \"first\"",
-            "E038",
-        ),
         (
             "amqp = { heartbeat = \"5s\", set_user_id = true }",
             "amqp = { mechanism = \"EXTERNAL\" }",
@@ -382,7 +380,7 @@ fn amqp_15_keys_are_named_with_their_reasons() {
             "allow_plaintext_password",
         ),
         (
-            "amqp = { strict_terminus = true, disclose = true, max_hold = \"1m\" }",
+            "amqp = { strict_terminus = true, disclose = true }",
             "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\nengine = 'memory'",
             "durable_terminus",
         ),

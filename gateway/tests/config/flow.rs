@@ -34,25 +34,21 @@ fn pushed(rest: &str) -> String {
 name = "r"
 from = {{ listen = "a", filter = "plant/+/#" }}
 to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{rest}}" }}
-ack_on = "receipt"
 {rest}
 "##
     )
 }
 
-/// The key is read from the name of the source, so the route makes the topic and not the adapter.
+/// The key is read from the name of the source.
 #[test]
 fn gateway_2_2_a_key_is_read_before_the_name_changes() {
     let (config, _) = load_with(&pushed("ordering = \"per-key\"\nkey = \"{1}\""), &[]).unwrap();
     let route = &config.routes[0];
     assert_eq!(route.flow.ordering, Ordering::PerKey);
-    assert!(route.route.topic.is_identity());
-    assert_eq!(route.flow.topic.as_ref().unwrap().as_str(), "plant.{rest}");
-    assert_eq!(route.source_filter(), "plant.*.#");
-    let (config, _) = load_with(&pushed("ordering = \"total\""), &[]).unwrap();
-    assert_eq!(config.routes[0].route.topic.as_str(), "plant.{rest}");
+    assert_eq!(route.route.topic.as_str(), "plant.{rest}");
+    assert_eq!(route.route.filter, "plant/+/#");
     for (rest, code) in [
-        ("key = \"{1}\"", "E031"),
+        ("ordering = \"total\"\nkey = \"{1}\"", "E031"),
         ("ordering = \"per-key\"\nkey = \"{2}\"", "E036"),
         ("ordering = \"per-key\"\nkey = \"{user}\"", "E036"),
     ] {
@@ -64,7 +60,7 @@ fn gateway_2_2_a_key_is_read_before_the_name_changes() {
 #[test]
 fn gateway_11_a_route_joins_no_two_tenants_unasked() {
     let (config, _) = load_with(&pushed(""), &[]).unwrap();
-    assert_eq!(config.routes[0].tenant.as_deref(), Some("plant"));
+    assert_eq!(config.routes[0].route.tenant.as_deref(), Some("plant"));
     assert_eq!(
         codes(load_with(&pushed("tenant = \"office\""), &[])),
         ["E049"]
@@ -89,7 +85,7 @@ fn gateway_11_dead_letters_stay_with_their_tenant() {
     let tenants: Vec<_> = config
         .routes
         .iter()
-        .map(|it| it.tenant.as_deref())
+        .map(|it| it.route.tenant.as_deref())
         .collect();
     assert_eq!(tenants, [Some("plant"); 2]);
     assert_eq!(codes(load_with(&dead("b"), &[])), ["E049"]);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, Pattern};
+use weida_bridge::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::config::valid::{Overflow, Reassign, ReplyMode, WeidaEnd, Who};
 use weida_gateway::config::{
     Config, Input, Report, bounds, later_keys, load, load_for, reference, summary,
@@ -12,6 +12,7 @@ use weida_gateway::config::{
 
 mod across;
 mod amqp;
+mod defaults;
 mod flow;
 mod nats;
 mod pairs;
@@ -111,8 +112,8 @@ fn the_smallest_file_gets_every_default() {
     assert_eq!((mqtt.receive_maximum, mqtt.queue_messages), (64, 1000));
     assert!(mqtt.max_sessions <= config.limits.max_sessions.max(10_000));
     let route = &config.routes[0];
-    assert_eq!(route.route.direction, Direction::Ingress);
-    assert_eq!(route.route.pattern, Pattern::Publish);
+    assert_eq!(route.direction(), "ingress");
+    assert_eq!(route.pattern, Pattern::Publish);
     assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
     assert_eq!(route.route.ack_on, AckOn::Sent);
     assert_eq!(route.route.timeout, Some(Duration::from_secs(10)));
@@ -225,7 +226,7 @@ fn mqtt_18_33_no_bound_is_switched_off() {
 #[test]
 fn a_request_or_reply_route_never_waits_for_ever() {
     for route in every_key().routes {
-        if matches!(route.route.pattern, Pattern::Request | Pattern::Reply) {
+        if matches!(route.pattern, Pattern::Request | Pattern::Reply) {
             assert!(route.route.timeout.is_some(), "{}", route.route.id);
         }
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{codes, load_with};
 
-const ENDS: &str = r##"
+pub(super) const ENDS: &str = r##"
 [gateway]
 data_dir = "data"
 [identity]
@@ -18,6 +18,16 @@ name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
+[[listen]]
+name = "clients"
+protocol = "mqtt"
+bind = "127.0.0.1:1883"
+auth = ["anonymous"]
+[[grant]]
+who = ["anonymous"]
+listen = "clients"
+publish = ["#"]
+subscribe = ["#"]
 [[broker]]
 name = "mosquitto"
 protocol = "mqtt"
@@ -133,6 +143,10 @@ fn the_table_of_pairs_says_what_check_says() {
                 found => panic!("{from}, {to}: {found:?}"),
             };
             assert_eq!(said, wanted, "{from}, {to}");
+            let minimal = format!("{ENDS}from = {source}\nto = {destination}\n");
+            let (config, _) = load_with(&minimal, &[]).unwrap();
+            let default = config.routes[0].route.delivery.to_string();
+            assert_eq!(said, default.replace('-', " "), "{from}, {to}");
             seen += 1;
         }
     }

@@ -136,7 +136,8 @@ fn br_5_a_route_names_what_it_loses() {
         losses.map(|loss| loss.name.to_owned()).collect()
     };
     assert_eq!(losses("ack_on = \"processed\""), [""; 0]);
-    assert_eq!(losses(""), ["N3"]);
+    assert_eq!(losses(""), [""; 0]);
+    assert_eq!(losses("ack_on = \"receipt\""), ["N3"]);
     assert_eq!(
         losses("delivery = \"at-most-once\"\noverflow = \"drop-oldest\""),
         ["at-most-once", "drop-oldest"]

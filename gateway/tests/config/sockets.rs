@@ -212,7 +212,7 @@ fn zmq_17_5_the_complete_example_is_good() {
     // Work waits for workers as long as it takes.
     assert_eq!(route("work-out").route.timeout, None);
     assert_eq!(route("zmq-serve").route.ack_on, AckOn::Reply);
-    assert_eq!(route("zmq-ask").route.pattern, Pattern::Request);
+    assert_eq!(route("zmq-ask").pattern, Pattern::Request);
 }
 
 /// Of the sixty ways to join a socket and a weida end, ten are legal. `[zmq 17.2] [weida BR-8]`

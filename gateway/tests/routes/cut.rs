@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tower_service::Service;
+use weida_bridge::Outcome;
 use weida_bridge::metrics::RouteState;
-use weida_bridge::{DropCause, FabricErrorKind, Outcome};
 
 use crate::world::{Gate, Peer, eventually, message, within};
 
@@ -20,6 +19,7 @@ fn push_route(url: &str, rest: &str) -> String {
 name = "up"
 from = {{ listen = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
+ack_on = "receipt"
 {rest}
 "##
     )
@@ -44,28 +44,12 @@ fn count(peer: &Peer) -> (Arc<std::sync::Mutex<BTreeMap<u32, u32>>>, JoinSet<()>
     (seen, reader)
 }
 
-/// Sends numbered messages, up to 512 at once, and says which ones were acknowledged.
+/// Sends numbered messages, and returns the numbers of those that were acknowledged.
 async fn send_all(gate: &Gate, messages: u32) -> Vec<u32> {
-    let mut ends = JoinSet::new();
-    let mut acknowledged = Vec::new();
-    let note = |(number, outcome): (u32, Outcome), acknowledged: &mut Vec<u32>| {
-        if outcome == Outcome::Receipt {
-            acknowledged.push(number);
-        }
-    };
-    for number in 0..messages {
-        while ends.len() >= 512 {
-            note(ends.join_next().await.unwrap().unwrap(), &mut acknowledged);
-        }
-        let mut ingress = gate.ingress("up");
-        ingress.ready().await.unwrap();
-        let end = ingress.call(message("up", "plant.1", number.to_be_bytes().to_vec()));
-        ends.spawn(async move { (number, end.await.unwrap()) });
-    }
-    while let Some(end) = ends.join_next().await {
-        note(end.unwrap(), &mut acknowledged);
-    }
-    acknowledged
+    let numbered = (0..messages).map(|number| message("plant.1", number.to_be_bytes().to_vec()));
+    let outcomes = (0..).zip(gate.offer("up", numbered).await);
+    let acknowledged = outcomes.filter(|(_, outcome)| *outcome == Outcome::Receipt);
+    acknowledged.map(|(number, _)| number).collect()
 }
 
 /// 10 000 numbered messages on a push route arrive exactly once when nothing fails.
@@ -88,7 +72,7 @@ async fn issue_2_numbered_pushes_arrive_exactly_once() {
         (row.delivered, row.indeterminate, row.difference()),
         (u64::from(MESSAGES), 0, 0)
     );
-    assert_eq!(gate.route("up").parts().stats.duplicates_possible(), 0);
+    assert_eq!(row.duplicates_possible, 0);
 }
 
 /// The peer cuts the connection again and again: nothing that was acknowledged is missing, and what may have arrived twice is
@@ -127,11 +111,9 @@ async fn issue_2_nothing_acknowledged_is_missing_when_the_connection_is_cut() {
         .values()
         .filter(|times| **times > 1)
         .count() as u64;
-    let route = gate.route("up");
-    let stats = &route.parts().stats;
-    assert!(twice <= stats.duplicates_possible(), "{twice} came twice");
-    assert!(stats.duplicates_possible() <= gate.row("up").indeterminate);
     let row = gate.row("up");
+    assert!(twice <= row.duplicates_possible, "{twice} came twice");
+    assert!(row.duplicates_possible <= row.indeterminate);
     assert_eq!(
         (row.delivered, row.dropped.total(), row.difference()),
         (u64::from(MESSAGES), 0, 0)
@@ -151,53 +133,39 @@ async fn gateway_rule_7_a_destination_that_comes_late_is_found() {
     };
     let url = format!("weida://{}@127.0.0.1:{port}/sink", peer.key());
     let gate = Gate::start(&push_route(&url, "")).await;
-    let mut ingress = gate.ingress("up");
-    ingress.ready().await.unwrap();
-    let end = ingress.call(message("up", "plant.1", 7_u32.to_be_bytes().to_vec()));
+    let end = gate.offer("up", [message("plant.1", 7_u32.to_be_bytes().to_vec())]);
     let route = gate.route("up");
     let now = tokio::time::Instant::now();
     assert_eq!(route.state(now).0, RouteState::Retrying);
     assert_eq!(gate.row("up").queued, 1);
     let (seen, _reader) = count(&peer);
     let _binding = peer.bind(port).await;
-    assert_eq!(within("the receipt", end).await.unwrap(), Outcome::Receipt);
+    assert_eq!(end.await, [Outcome::Receipt]);
     eventually("the message", || seen.lock().unwrap().contains_key(&7)).await;
     assert_eq!(
         route.state(tokio::time::Instant::now()).0,
         RouteState::Flowing
     );
     assert_eq!(
-        route.parts().stats.duplicates_possible(),
+        gate.row("up").duplicates_possible,
         0,
         "nothing had been sent before"
     );
 }
 
-/// A message whose destination is away at the end of the drain is counted under `shutdown`, and its source hears no success.
+/// A message whose destination is away at the end of the drain returns to its source.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_7_3_a_drain_ends_with_every_message_accounted_for() {
     let peer = Peer::new();
     let url = format!("weida://{}@127.0.0.1:9/sink", peer.key());
     let gate = Gate::start(&push_route(&url, "")).await;
-    let mut ends = Vec::new();
-    for number in 0..100_u32 {
-        let mut ingress = gate.ingress("up");
-        ingress.ready().await.unwrap();
-        ends.push(ingress.call(message("up", "plant.1", number.to_be_bytes().to_vec())));
-    }
+    let ends = gate.offer("up", (0..100).map(|_| message("plant.1", "x")));
     assert_eq!(gate.row("up").queued, 100);
     gate.cut.cancel();
-    for end in ends {
-        let error = within("the end", end).await.unwrap_err();
-        assert_eq!(error.kind(), FabricErrorKind::Closed);
-    }
+    assert_eq!(ends.await, vec![Outcome::Unavailable; 100]);
     let row = gate.row("up");
     assert_eq!(
-        (
-            row.received,
-            row.dropped.of(DropCause::Shutdown),
-            row.difference()
-        ),
+        (row.received, row.requeued, row.difference()),
         (100, 100, 0)
     );
     assert_eq!((row.queued, row.in_flight), (0, 0));

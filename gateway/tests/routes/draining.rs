@@ -1,10 +1,9 @@
 //! A weida peer that drains: what it refuses for that is sent to its successor.
 
 use tokio::task::JoinSet;
-use tower_service::Service;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
+use weida_bridge::metrics::RetryCause;
 use weida_bridge::{DropCause, Outcome, Refusal};
-use weida_gateway::policy::stats::RetryCause;
 use weida_testkit::UdpRelay;
 
 use crate::world::{Gate, PATIENCE, Peer, eventually, message, within};
@@ -66,20 +65,22 @@ async fn dr_4_a_push_refused_by_a_draining_peer_reaches_its_successor() {
     let _puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gate = Gate::start(&route("push", &peer.url(&binding, "/sink"), "")).await;
+    let gate = Gate::start(&route(
+        "push",
+        &peer.url(&binding, "/sink"),
+        r#"ack_on = "receipt""#,
+    ))
+    .await;
     gate.reached("up").await;
     let _stuck = Stuck::on(&peer.runtime).await;
 
     // Beyond the stream window no receipt can come before the stop. [weida TX-6]
     let body = vec![7; 1024 * 1024];
-    let mut ingress = gate.ingress("up");
-    within("room", ingress.ready()).await.unwrap();
     let mut end = None;
     let late = async {
-        end = Some(ingress.call(message("up", "plant.1", body.clone())));
-        let stats = gate.route("up");
+        end = Some(gate.offer("up", [message("plant.1", body.clone())]));
         eventually("the refusal", || {
-            stats.parts().stats.retries(RetryCause::Disconnected) > 0
+            gate.state("up").1.ends_with("is shutting down")
         })
         .await;
     };
@@ -98,16 +99,11 @@ async fn dr_4_a_push_refused_by_a_draining_peer_reaches_its_successor() {
         within("its end", got.collect(1 << 20)).await.unwrap()
     };
     let (end, got) = tokio::join!(within("the receipt", end), taken);
-    assert_eq!(end.unwrap(), Outcome::Receipt);
+    assert_eq!(end, [Outcome::Receipt]);
     assert_eq!(got, body);
     let row = gate.row("up");
     assert_eq!((row.delivered, row.dropped.total()), (1, 0));
-    let stats = gate.route("up");
-    assert_eq!(
-        stats.parts().stats.duplicates_possible(),
-        0,
-        "a drain takes nothing"
-    );
+    assert_eq!(row.duplicates_possible, 0, "a drain takes nothing");
 }
 
 /// The same for a request, although the route may not repeat one: nothing was taken.
@@ -126,14 +122,11 @@ async fn dr_4_a_request_refused_by_a_draining_peer_reaches_its_successor() {
     gate.reached("up").await;
     let _stuck = Stuck::on(&peer.runtime).await;
 
-    let mut ingress = gate.ingress("up");
-    within("room", ingress.ready()).await.unwrap();
     let mut end = None;
     let late = async {
-        end = Some(ingress.call(message("up", "plant.1", "open")));
-        let stats = gate.route("up");
+        end = Some(gate.offer("up", [message("plant.1", "open")]));
         eventually("the refusal", || {
-            stats.parts().stats.retries(RetryCause::Disconnected) > 0
+            gate.state("up").1.ends_with("is shutting down")
         })
         .await;
     };
@@ -154,7 +147,7 @@ async fn dr_4_a_request_refused_by_a_draining_peer_reaches_its_successor() {
         reply.write_all(b"opened").await.unwrap();
         reply.finish().unwrap().delivered().await.unwrap();
     });
-    let outcome = within("the reply", end).await.unwrap();
+    let outcome = end.await.remove(0);
     let Outcome::Reply(reply) = outcome else {
         panic!("no reply but {outcome:?}; {:?}", gate.route("up"))
     };
@@ -176,16 +169,15 @@ async fn br_19_a_push_that_a_peer_declines_is_refused_for_good() {
     };
     // Beyond the stream window no receipt can come first. [weida TX-6]
     let body = vec![7; 1024 * 1024];
-    let (outcome, ()) = tokio::join!(gate.send("up", message("up", "plant.1", body)), decline);
-    assert_eq!(outcome.unwrap(), Outcome::Refused(Refusal::Rejected));
+    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.1", body)), decline);
+    assert_eq!(outcome, Outcome::Refused(Refusal::Rejected));
     assert_eq!(
         gate.row("up").dropped.of(DropCause::RefusedByDestination),
         1
     );
-    let stats = gate.route("up");
     assert!(
         RetryCause::ALL
             .iter()
-            .all(|cause| stats.parts().stats.retries(*cause) == 0)
+            .all(|cause| gate.row("up").retries(*cause) == 0)
     );
 }

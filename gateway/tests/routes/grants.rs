@@ -1,8 +1,8 @@
 //! Who may do what on the weida listener, over real connections.
 
 use weida::TransferMeta;
+use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Fabric, Outcome, RouteId};
 
 use crate::world::{Gate, Peer, eventually, message, within};
 
@@ -68,10 +68,7 @@ async fn s17_14_an_ungranted_subscription_is_recorded_and_its_copies_declined() 
     let publisher = &route.publishers()[0];
     eventually("both subscriptions", || publisher.subscriber_count() == 2).await;
     for number in 0..10_u8 {
-        let sent = gate
-            .send("up", message("up", "plant.1", vec![number]))
-            .await
-            .unwrap();
+        let sent = gate.send("up", message("plant.1", vec![number])).await;
         assert_eq!(
             sent,
             Outcome::Fanned {
@@ -99,7 +96,7 @@ async fn s17_14_an_ungranted_subscription_is_recorded_and_its_copies_declined() 
 async fn gateway_11_an_ungranted_push_is_rejected() {
     let (friend, stranger) = (Peer::new(), Peer::new());
     let gate = Gate::start(&routes(&grant(&friend, "\"/to-mqtt\"", ""))).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let pusher = stranger.runtime.pusher(stranger.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
         .await
@@ -128,7 +125,7 @@ async fn gateway_11_an_ungranted_push_is_rejected() {
         .send_with(TransferMeta::default().with_topic("a"), b"x")
         .await
         .unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
+    let delivery = within("the delivery", queue.next()).await;
     assert_eq!(
         delivery.envelope.peer.and_then(|peer| peer.key()),
         Some(friend.key())
@@ -142,7 +139,7 @@ async fn gateway_11_an_ungranted_push_is_rejected() {
 async fn gateway_11_an_ungranted_request_is_rejected() {
     let (friend, stranger) = (Peer::new(), Peer::new());
     let gate = Gate::start(&routes(&grant(&friend, "\"/devices\"", ""))).await;
-    let _queue = gate.fabric.deliveries(&RouteId::new("ask")).unwrap();
+    let _queue = gate.sink("ask");
     let requester = stranger.runtime.requester(stranger.client(&gate));
     within("connect", requester.connect(&gate.url("/devices")))
         .await

@@ -4,9 +4,11 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 mod across;
+mod chain;
 mod companion;
 mod cut;
 mod draining;
+mod fidelity;
 mod grants;
 mod outbound;
 mod pulled;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tower_service::Service as _;
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Level, Outcome, Refusal, Trace};
 
@@ -33,15 +32,12 @@ to = {{ weida = "{url}", pattern = "{pattern}" }}
     )
 }
 
-/// A publish reaches a subscriber with topic, content type and headers; one that nobody wants is a counted drop.
+/// A publish reaches a subscriber with topic, content type and headers; one that nobody wants is filtered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_2_3_publish_reaches_weida_subscribers() {
     let gate = Gate::start(&publish_route()).await;
-    let nobody = gate
-        .send("up", message("up", "plant.7.temp", "21.5"))
-        .await
-        .unwrap();
-    assert_eq!(nobody, Outcome::Dropped(DropCause::NoSubscriber));
+    let nobody = gate.send("up", message("plant.7.temp", "21.5")).await;
+    assert!(nobody.reached_nobody());
 
     let peer = Peer::new();
     let reader = peer.runtime.subscriber(peer.client(&gate));
@@ -55,7 +51,7 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
     })
     .await;
 
-    let mut with_meta = message("up", "plant.7.temp", "21.5");
+    let mut with_meta = message("plant.7.temp", "21.5");
     with_meta.content_type = Some("text/plain".into());
     with_meta.meta.push("site", "plant-7").unwrap();
     with_meta.expires_at = Some(with_meta.received_at + Duration::from_secs(60));
@@ -64,7 +60,7 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
         parent: parent.to_owned(),
         state: Some("vendor=1".to_owned()),
     }));
-    let sent = gate.send("up", with_meta).await.unwrap();
+    let sent = gate.send("up", with_meta).await;
     assert_eq!(
         sent,
         Outcome::Fanned {
@@ -87,8 +83,8 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
         _ => None,
     };
     assert_eq!(item(64), Some(ExtensionItem::Uint(1)));
-    let own = ExtensionItem::Bytes(&gate.key.as_bytes()[..8]);
-    assert_eq!(meta.extension(65), Some(ExtensionValue::List(vec![own])));
+    let via = meta.extension(65).unwrap();
+    assert!(matches!(via.as_list(), Some([ExtensionItem::Bytes(mark)]) if mark.len() == 8));
     let site = vec![ExtensionItem::Text("site"), ExtensionItem::Text("plant-7")];
     assert_eq!(meta.extension(66), Some(ExtensionValue::List(site)));
     assert_eq!(item(67), Some(ExtensionItem::Text("mqtt/mqtt")));
@@ -100,7 +96,7 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
 
     let row = gate.row("up");
     assert_eq!((row.received, row.delivered, row.difference()), (2, 1, 0));
-    assert_eq!(row.dropped.of(DropCause::NoSubscriber), 1);
+    assert_eq!((row.filtered, row.dropped.total()), (1, 0));
 }
 
 /// What a foreign client calls itself is a label: the peer that weida sees is the gateway's key, and the producer key is not
@@ -119,14 +115,14 @@ async fn s8_31_a_foreign_id_never_becomes_the_peer() {
         route.publishers()[0].subscriber_count() == 1
     })
     .await;
-    let mut forged = message("up", "plant.1", "x");
+    let mut forged = message("plant.1", "x");
     // Text shaped like another peer's fingerprint.
     let session = weida_bridge::SessionRef {
         foreign: peer.key().to_string().into(),
         ..(**forged.session.as_ref().unwrap()).clone()
     };
     forged.session = Some(session.into());
-    gate.send("up", forged).await.unwrap();
+    gate.send("up", forged).await;
     let copy = within("the copy", reader.recv()).await.unwrap();
     assert_eq!(copy.meta().peer.and_then(|peer| peer.key()), Some(gate.key));
 }
@@ -136,14 +132,10 @@ async fn s8_31_a_foreign_id_never_becomes_the_peer() {
 async fn gateway_10_a_topic_over_the_bound_is_refused() {
     let limited = format!("{}\n[limits]\nmax_topic_bytes = 12\n", publish_route());
     let gate = Gate::start(&limited).await;
-    let fits = gate.send("up", message("up", "plant.7.temp", "x")).await;
-    assert_eq!(
-        fits.unwrap(),
-        Outcome::Dropped(DropCause::NoSubscriber),
-        "the neighbour gets as far as the subscribers"
-    );
-    let over = gate.send("up", message("up", "plant.7.temps", "x")).await;
-    assert_eq!(over.unwrap(), Outcome::Dropped(DropCause::NameTooLong));
+    let fits = gate.send("up", message("plant.7.temp", "x")).await;
+    assert!(fits.reached_nobody());
+    let over = gate.send("up", message("plant.7.temps", "x")).await;
+    assert_eq!(over, Outcome::Dropped(DropCause::NameTooLong));
     assert_eq!(gate.row("up").dropped.of(DropCause::NameTooLong), 1);
 }
 
@@ -153,50 +145,36 @@ async fn runtime_7_6_push_with_receipt() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
-    let gate = Gate::start(&dialled("push", &peer.url(&binding, "/sink"), "")).await;
+    let gate = Gate::start(&dialled(
+        "push",
+        &peer.url(&binding, "/sink"),
+        r#"ack_on = "receipt""#,
+    ))
+    .await;
     gate.reached("up").await;
-    let outcome = gate
-        .send("up", message("up", "plant.7.temp", "21.5"))
-        .await
-        .unwrap();
+    let outcome = gate.send("up", message("plant.7.temp", "21.5")).await;
     assert_eq!(outcome, Outcome::Receipt);
     let transfer = within("the transfer", puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.temp"));
     assert_eq!(transfer.collect(1024).await.unwrap(), b"21.5");
 }
 
-/// A payload larger than the stream window has no receipt while nobody reads, so a path that nobody serves is a certain no.
-/// [weida TX-6]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tx_6_a_large_push_to_an_unknown_path_is_refused() {
-    let peer = Peer::new();
-    let binding = peer.bind(0).await;
-    let url = peer.url(&binding, "/nothing");
-    let gate = Gate::start(&dialled("push", &url, "")).await;
-    gate.reached("up").await;
-    let mut refused = 0;
-    for _ in 0..20 {
-        let outcome = gate
-            .send("up", message("up", "plant.1", vec![0; 1 << 20]))
-            .await
-            .unwrap();
-        match outcome {
-            Outcome::Refused(Refusal::UnknownEndpoint) => refused += 1,
-            Outcome::Receipt => {}
-            other => panic!("{other:?}"),
-        }
+async fn push_to_an_unknown_path_waits_for_its_endpoint() {
+    for bytes in [4, 1 << 20] {
+        let peer = Peer::new();
+        let binding = peer.bind(0).await;
+        let gate = Gate::start(&dialled("push", &peer.url(&binding, "/late"), "")).await;
+        let sent = gate.offer("up", [message("plant.1", vec![7; bytes])]);
+        eventually("the reason", || {
+            gate.state("up").1.contains("no route at this path")
+        })
+        .await;
+        let puller = peer.listener.puller("/late").unwrap();
+        let transfer = within("the push", puller.recv()).await.unwrap();
+        crate::reported::report(transfer, weida::Acknowledgement::Accepted, None).await;
+        assert_eq!(sent.await, [Outcome::Accepted]);
     }
-    assert!(refused > 0);
-    assert_eq!(gate.row("up").dropped.of(DropCause::Unroutable), refused);
-    // Receipts that came in between do not hide it from who looks.
-    let (state, reason) = gate.route("up").state(tokio::time::Instant::now());
-    assert_eq!(
-        (state, reason),
-        (
-            weida_bridge::metrics::RouteState::Broken,
-            Some("the destination has no matching path, queue or stream")
-        )
-    );
 }
 
 /// A destination that is connected and does not answer is no idle route. [gateway rule 6]
@@ -210,14 +188,9 @@ async fn gateway_rule_6_a_silent_destination_is_seen() {
     let rest = "attempt_timeout = \"100ms\"\ntimeout = \"60s\"";
     let gate = Gate::start(&dialled("push", &url, rest)).await;
     gate.reached("up").await;
-    let mut ingress = gate.ingress("up");
-    within("room", ingress.ready()).await.unwrap();
-    let _answer = ingress.call(message("up", "plant.1", vec![0; 1 << 20]));
-    let route = gate.route("up");
+    let _answer = gate.offer("up", [message("plant.1", vec![0; 1 << 20])]);
     eventually("the silence is seen", || {
-        let (state, reason) = route.state(tokio::time::Instant::now());
-        state == weida_bridge::metrics::RouteState::Retrying
-            && reason == Some("the destination did not respond within attempt_timeout")
+        gate.state("up").1.contains("has not acknowledged")
     })
     .await;
 }
@@ -231,10 +204,7 @@ async fn runtime_7_6_push_with_sent() {
     let rest = "delivery = \"at-most-once\"\nack_on = \"sent\"";
     let gate = Gate::start(&dialled("push", &peer.url(&binding, "/sink"), rest)).await;
     gate.reached("up").await;
-    let outcome = gate
-        .send("up", message("up", "plant.1", "x"))
-        .await
-        .unwrap();
+    let outcome = gate.send("up", message("plant.1", "x")).await;
     assert_eq!(
         outcome,
         Outcome::Fanned {
@@ -281,11 +251,8 @@ async fn runtime_7_6_request_is_answered_with_the_reply() {
         reply.write_all(b"21.5").await.unwrap();
         reply.finish().unwrap().delivered().await.unwrap();
     };
-    let (outcome, ()) = tokio::join!(
-        gate.send("up", message("up", "plant.q", "how hot?")),
-        serving
-    );
-    let outcome = outcome.unwrap();
+    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.q", "how hot?")), serving);
+    let outcome = outcome;
     assert_eq!(outcome.reached(), Some(Level::Accepted));
     let Outcome::Reply(reply) = outcome else {
         panic!("{outcome:?}")
@@ -326,8 +293,8 @@ async fn br_19_refused_requests_keep_their_kind() {
                 None => drop(request),
             }
         };
-        let (answer, ()) = tokio::join!(gate.send("up", message("up", "plant.q", "?")), serving);
-        assert_eq!(answer.unwrap(), outcome);
+        let (answer, ()) = tokio::join!(gate.send("up", message("plant.q", "?")), serving);
+        assert_eq!(answer, outcome);
     }
 }
 
@@ -345,6 +312,6 @@ async fn r6_a_request_without_an_answer_ends_at_its_timeout() {
         request.canceled().await;
         drop(request);
     };
-    let (outcome, ()) = tokio::join!(gate.send("up", message("up", "plant.q", "?")), holding);
-    assert_eq!(outcome.unwrap(), Outcome::Indeterminate);
+    let (outcome, ()) = tokio::join!(gate.send("up", message("plant.q", "?")), holding);
+    assert_eq!(outcome, Outcome::Indeterminate);
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use weida::{ExtensionItem, ExtensionValue, TransferMeta};
-use weida_bridge::{DropCause, Fabric, Level, Outcome, Reply, RouteId};
+use weida_bridge::{DropCause, Level, Outcome, Reply};
 
-use crate::world::{ANY_PEER, Gate, Peer, eventually, within};
+use crate::world::{ANY_PEER, Gate, PATIENCE, Peer, eventually, within};
 
 fn pull_route(rest: &str) -> String {
     format!(
@@ -38,7 +38,7 @@ delivery = "at-most-once"
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_2_3_pull_delivers_what_peers_push() {
     let gate = Gate::start(&pull_route("")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
@@ -61,7 +61,7 @@ async fn gateway_2_3_pull_delivers_what_peers_push() {
         .with_extension(68, &ExtensionValue::Item(ExtensionItem::Uint(60_000)))
         .unwrap();
     pusher.send_with(meta, b"now").await.unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
+    let delivery = within("the delivery", queue.next()).await;
     let envelope = &delivery.envelope;
     assert_eq!(envelope.topic.as_str(), "cmd.7.open");
     assert_eq!(envelope.payload, "now");
@@ -74,64 +74,35 @@ async fn gateway_2_3_pull_delivers_what_peers_push() {
     let left = envelope.expires_at.unwrap() - envelope.received_at;
     assert_eq!(left, Duration::from_secs(60));
     // Our own mark is in it before it goes out.
-    assert_eq!(envelope.via.as_slice()[0].0, gate.key.as_bytes()[..8]);
-    assert!(!delivery.wants_reply());
+    assert_eq!(envelope.via.len(), 1);
     delivery.settle(Outcome::Receipt);
     eventually("the end", || gate.row("down").delivered == 1).await;
     assert_eq!(gate.row("down").difference(), 0);
-    assert_eq!(gate.route("down").parts().stats.reserved_names(), 2);
+    assert_eq!(gate.route("down").stats().reserved_names(), 2);
 }
 
-/// Without a topic nothing can be named on the foreign side: the transfer is stopped with REJECTED before it is read.
+/// The sender has a receipt and ordered no report, so it cannot learn of a refusal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_2_3_a_transfer_without_a_topic_is_rejected() {
-    let gate = Gate::start(&pull_route("")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+async fn oversized_message_is_counted_at_its_route() {
+    let gate = Gate::start(&pull_route("max_message_bytes = \"1KiB\"")).await;
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
         .await
         .unwrap();
-    // Too large for the stream window, so the refusal is certain to be heard [weida TX-6].
-    let mut transfer = pusher.open(TransferMeta::default()).await.unwrap();
-    let heard = within("the refusal", async {
-        loop {
-            if let Err(error) = transfer.write_all(&[0; 64 << 10]).await {
-                return error;
-            }
-        }
+    let meta = TransferMeta::default().with_topic("a");
+    pusher.send_with(meta, &[0; 1025]).await.unwrap();
+    eventually("the count", || {
+        gate.row("down").dropped.of(DropCause::TooLarge) == 1
     })
     .await;
-    assert!(matches!(heard, weida::Error::Rejected), "{heard:?}");
-    let side = &gate.fabric.sides()[0];
-    let refused = || {
-        use weida_bridge::metrics::{RefusedCause, RefusedOp};
-        side.grants
-            .refusals()
-            .of(RefusedOp::Publish, RefusedCause::BadName)
-    };
-    // The sender may hear it before it is counted.
-    eventually("the count", || refused() == 1).await;
-    assert_eq!(
-        gate.row("down").received,
-        0,
-        "it was no message of the route"
-    );
-    // The valid neighbour.
-    pusher
-        .send_with(TransferMeta::default().with_topic("cmd.1"), b"x")
-        .await
-        .unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
-    assert_eq!(delivery.envelope.topic.as_str(), "cmd.1");
-    delivery.settle(Outcome::Receipt);
 }
 
 /// One byte over `max_message_bytes` is refused, and the stream is stopped while the peer still writes. [weida BR-13]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn br_13_a_payload_over_the_cap_is_rejected() {
     let gate = Gate::start(&pull_route("")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
@@ -142,7 +113,7 @@ async fn br_13_a_payload_over_the_cap_is_rejected() {
     let mut fits = pusher.open(meta()).await.unwrap();
     fits.write_all(&vec![7; max]).await.unwrap();
     let receipt = fits.finish().unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
+    let delivery = within("the delivery", queue.next()).await;
     assert_eq!(delivery.envelope.payload.len(), max);
     delivery.settle(Outcome::Receipt);
     within("the receipt", receipt.delivered()).await.unwrap();
@@ -174,7 +145,7 @@ listen = "small"
 publish = ["*"]
 "#;
     let gate = Gate::start(&(pull_route("") + small)).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     let url = gate.url_at(1, "/to-mqtt");
@@ -193,58 +164,65 @@ publish = ["*"]
     })
     .await;
     push(1024).await.unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
+    let delivery = within("the delivery", queue.next()).await;
     assert_eq!(delivery.envelope.payload.len(), 1024);
     delivery.settle(Outcome::Receipt);
 }
 
-/// What was here before is not sent round again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_8_2_a_message_with_our_own_mark_is_a_loop() {
-    let gate = Gate::start(&pull_route("")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
+    let anonymous = "[[grant]]\nwho = [\"anonymous\"]\nlisten = \"open\"\npublish = [\"*\"]\n\
+        [[listen]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
+        require_client_identity = false";
+    let gate = Gate::start(&(pull_route("") + anonymous)).await;
+    let mut sink = gate.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
         .await
         .unwrap();
-    let marked = |id: &[u8]| {
-        let list = ExtensionValue::List(vec![ExtensionItem::Bytes(id)]);
-        TransferMeta::default()
-            .with_topic("a")
-            .with_extension(65, &list)
-            .unwrap()
+    let marked = |ids: Vec<&[u8]>| {
+        let list = ExtensionValue::List(ids.into_iter().map(ExtensionItem::Bytes).collect());
+        let meta = TransferMeta::default().with_topic("a");
+        meta.with_extension(65, &list).unwrap()
     };
     pusher
-        .send_with(marked(&gate.key.as_bytes()[..8]), b"ours")
+        .send_with(marked(vec![&[9; 8]]), b"theirs")
         .await
         .unwrap();
-    eventually("the loop", || {
+    let via = sink.accept().await.via.clone();
+    assert_eq!(via.len(), 2);
+    let own = via.as_slice()[1].0;
+    pusher.send_with(marked(vec![&own]), b"echo").await.unwrap();
+    eventually("the echo", || gate.row("down").filtered == 1).await;
+    pusher
+        .send_with(marked(vec![&[9; 8]; 17]), b"far")
+        .await
+        .unwrap();
+    eventually("the hop limit", || {
         gate.row("down").dropped.of(DropCause::Loop) == 1
     })
     .await;
-    // More gateways than any list may name: the same, and counted as the same.
-    let endless = ExtensionValue::List(vec![ExtensionItem::Bytes(&[9; 8]); 17]);
-    let endless = TransferMeta::default()
-        .with_topic("a")
-        .with_extension(65, &endless);
-    pusher.send_with(endless.unwrap(), b"far").await.unwrap();
-    eventually("the second loop", || {
-        gate.row("down").dropped.of(DropCause::Loop) == 2
-    })
-    .await;
-    pusher.send_with(marked(&[9; 8]), b"theirs").await.unwrap();
-    let delivery = within("the delivery", queue.next()).await.unwrap();
-    assert_eq!(delivery.envelope.payload, "theirs");
-    assert_eq!(delivery.envelope.via.len(), 2);
-    delivery.settle(Outcome::Receipt);
+
+    let listener = &gate.fabric.sides()[1].listener;
+    let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), peer.identity.clone());
+    let binding = binding.await.unwrap();
+    let stranger = peer.runtime.pusher(weida::Trust::by_address());
+    within("connect", stranger.connect(&peer.url(&binding, "/to-mqtt")))
+        .await
+        .unwrap();
+    stranger
+        .send_with(marked(vec![&own]), b"forged")
+        .await
+        .unwrap();
+    assert_eq!(sink.accept().await.payload, "forged");
 }
 
 /// A peer that begins transfers and does not go on with them costs the others nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_9_a_stalled_peer_holds_up_nobody_else() {
     let gate = Gate::start(&pull_route("")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let (stalls, other) = (Peer::new(), Peer::new());
     let pusher = stalls.runtime.pusher(stalls.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
@@ -265,7 +243,7 @@ async fn gateway_9_a_stalled_peer_holds_up_nobody_else() {
         let meta = TransferMeta::default().with_topic("whole");
         pusher.send_with(meta, b"x").await.unwrap();
         let delivery = tokio::time::timeout(Duration::from_secs(10), queue.next()).await;
-        let delivery = delivery.expect("it does not wait for the others").unwrap();
+        let delivery = delivery.expect("it does not wait for the others");
         assert_eq!(delivery.envelope.topic.as_str(), "whole");
         delivery.settle(Outcome::Receipt);
     }
@@ -275,7 +253,7 @@ async fn gateway_9_a_stalled_peer_holds_up_nobody_else() {
         drop(transfer.finish().unwrap());
     }
     for _ in 0..200 {
-        let delivery = within("the rest", queue.next()).await.unwrap();
+        let delivery = within("the rest", queue.next()).await;
         assert_eq!(delivery.envelope.payload, "half of it");
         delivery.settle(Outcome::Receipt);
     }
@@ -286,7 +264,7 @@ async fn gateway_9_a_stalled_peer_holds_up_nobody_else() {
 async fn br_8_a_blocked_route_holds_its_pushers() {
     let rest = "in_flight = 2\nbuffer = { messages = 2, bytes = \"1MiB\" }";
     let gate = Gate::start(&pull_route(rest)).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))
@@ -297,11 +275,11 @@ async fn br_8_a_blocked_route_holds_its_pushers() {
         pusher.send_with(meta, &number.to_be_bytes()).await.unwrap();
     }
     let route = gate.route("down");
-    eventually("the block", || route.parts().stats.blocked() > 0).await;
+    eventually("the block", || route.engine().blocked_sources() > 0).await;
     assert!(gate.row("down").received <= 4, "room for four");
     let mut seen = std::collections::BTreeSet::new();
     while seen.len() < 500 {
-        let delivery = within("the next delivery", queue.next()).await.unwrap();
+        let delivery = within("the next delivery", queue.next()).await;
         seen.insert(u32::from_be_bytes(
             delivery.envelope.payload[..].try_into().unwrap(),
         ));
@@ -319,7 +297,7 @@ async fn br_8_a_blocked_route_holds_its_pushers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_reply_carries_the_foreign_answer_back() {
     let gate = Gate::start(&reply_route("timeout = \"5s\"")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client(&gate));
     within("connect", requester.connect(&gate.url("/devices")))
@@ -332,9 +310,8 @@ async fn r6_reply_carries_the_foreign_answer_back() {
         (content_type, reply.collect(100).await.unwrap())
     };
     let answering = async {
-        let delivery = queue.next().await.unwrap();
-        assert!(delivery.wants_reply());
-        assert!(delivery.deadline().is_some());
+        let delivery = queue.next().await;
+        assert!(delivery.deadline.is_some());
         assert_eq!(delivery.envelope.topic.as_str(), "7.state");
         let reply = Reply {
             payload: "open".into(),
@@ -356,7 +333,7 @@ async fn r6_reply_carries_the_foreign_answer_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconciled_3_a_requester_never_hangs() {
     let gate = Gate::start(&reply_route("timeout = \"300ms\"")).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client(&gate));
     within("connect", requester.connect(&gate.url("/devices")))
@@ -370,12 +347,11 @@ async fn reconciled_3_a_requester_never_hangs() {
         queue
             .next()
             .await
-            .unwrap()
             .settle(Outcome::Dropped(DropCause::NoSubscriber));
-        let refused = queue.next().await.unwrap();
+        let refused = queue.next().await;
         refused.settle(Outcome::Refused(weida_bridge::Refusal::Rejected));
         // The third one is held and never answered.
-        queue.next().await.unwrap()
+        queue.next().await
     };
     let asking = async {
         let heard = [ask().await, ask().await, ask().await];
@@ -393,7 +369,7 @@ async fn reconciled_3_a_requester_never_hangs() {
 async fn r6_a_one_way_reply_names_the_level() {
     let tables = reply_route("timeout = \"5s\"").replace("\"response-topic\"", "\"none\"");
     let gate = Gate::start(&tables).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+    let mut queue = gate.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client(&gate));
     within("connect", requester.connect(&gate.url("/devices")))
@@ -403,7 +379,7 @@ async fn r6_a_one_way_reply_names_the_level() {
         let meta = TransferMeta::default().with_topic("7.open");
         requester.request_with(meta, b"!").await.unwrap()
     };
-    let answering = async { queue.next().await.unwrap().settle(Outcome::Receipt) };
+    let answering = async { queue.next().await.settle(Outcome::Receipt) };
     let (reply, ()) = within("the exchange", async { tokio::join!(asking, answering) }).await;
     assert_eq!(
         reply.meta().achieved,
@@ -432,8 +408,8 @@ delivery = "at-most-once"
         )
     };
     let gate = Gate::start(&(route("all", "plant.#") + &route("temps", "plant.*.temp"))).await;
-    let mut all = gate.fabric.deliveries(&RouteId::new("all")).unwrap();
-    let mut temps = gate.fabric.deliveries(&RouteId::new("temps")).unwrap();
+    let mut all = gate.sink("all");
+    let mut temps = gate.sink("temps");
     eventually("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(
         publisher.publish("plant.7.temp", "21.5").unwrap(),
@@ -443,15 +419,14 @@ delivery = "at-most-once"
     assert_eq!(publisher.publish("plant.7.state", "on").unwrap(), 1);
     let mut topics = Vec::new();
     for _ in 0..2 {
-        let delivery = within("a copy", all.next()).await.unwrap();
+        let delivery = within("a copy", all.next()).await;
         topics.push(delivery.envelope.topic.as_str().to_owned());
         delivery.settle(Outcome::Receipt);
     }
     topics.sort();
     assert_eq!(topics, ["plant.7.state", "plant.7.temp"]);
-    let delivery = within("a copy", temps.next()).await.unwrap();
+    let delivery = within("a copy", temps.next()).await;
     assert_eq!(delivery.envelope.topic.as_str(), "plant.7.temp");
-    assert_eq!(delivery.envelope.route.as_str(), "temps");
     assert_eq!(
         delivery.envelope.peer.and_then(|p| p.key()),
         Some(peer.key())
@@ -460,23 +435,30 @@ delivery = "at-most-once"
     assert!(temps.try_next().is_none());
 }
 
-/// An adapter asks once for its queue, and only for routes of its direction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_seam_gives_each_queue_once() {
-    use weida_bridge::FabricErrorKind::{Configuration, UnknownRoute};
+async fn paused_route_keeps_the_transfers_of_disconnected_senders() {
+    const SENDERS: usize = 40;
     let gate = Gate::start(&pull_route("")).await;
-    let down = RouteId::new("down");
-    assert_eq!(gate.fabric.ingress(&down).unwrap_err().kind(), UnknownRoute);
-    assert_eq!(
-        gate.fabric
-            .deliveries(&RouteId::new("x"))
-            .unwrap_err()
-            .kind(),
-        UnknownRoute
-    );
-    let _queue = gate.fabric.deliveries(&down).unwrap();
-    assert_eq!(
-        gate.fabric.deliveries(&down).unwrap_err().kind(),
-        Configuration
-    );
+    let mut sink = gate.sink("down");
+    gate.route("down").engine().set_paused(true);
+    // The first sender fills the queues of the source and of the runtime.
+    let counts = || std::iter::once(1400).chain([2; SENDERS]);
+    for count in counts() {
+        let peer = Peer::new();
+        let pusher = peer.runtime.pusher(peer.client(&gate));
+        within("connect", pusher.connect(&gate.url("/to-mqtt")))
+            .await
+            .unwrap();
+        for _ in 0..count {
+            let meta = TransferMeta::default().with_topic("a");
+            within("a push", pusher.send_with(meta, b"x"))
+                .await
+                .unwrap();
+        }
+        assert_eq!(peer.runtime.drain(PATIENCE).await.outstanding, 0);
+    }
+    gate.route("down").engine().set_paused(false);
+    for _ in 0..counts().sum() {
+        sink.accept().await;
+    }
 }

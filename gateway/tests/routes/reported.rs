@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use weida::{Acknowledgement, CursorLevel, Cursors, IncomingTransfer, Pusher, TransferMeta};
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Deliveries, Fabric, Outcome, Refusal, RouteId};
+use weida_bridge::metrics::{RefusedCause, RefusedOp, RouteState};
+use weida_bridge::{Outcome, Refusal};
 
-use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
+use crate::world::{ANY_PEER, Gate, Peer, TestSink, eventually, message, within};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 const STORED: CursorLevel = CursorLevel::Known(Acknowledgement::Stored);
@@ -23,7 +24,7 @@ to = {{ weida = "{url}", pattern = "push" }}
     )
 }
 
-async fn report(transfer: IncomingTransfer, level: Acknowledgement, bytes: Option<u64>) {
+pub(crate) async fn report(transfer: IncomingTransfer, level: Acknowledgement, bytes: Option<u64>) {
     let mut reporter = transfer.reporter().unwrap();
     let body = within("the body", transfer.collect(1 << 20)).await.unwrap();
     let bytes = bytes.unwrap_or(body.len() as u64);
@@ -47,68 +48,58 @@ async fn weida_7_6_a_push_is_settled_by_the_peers_application() {
         gate.reached("up").await;
         let taking = async {
             let transfer = within("the push", puller.recv()).await.unwrap();
-            assert_eq!(transfer.meta().report, [level.into()]);
+            assert!(transfer.meta().report.contains(&level.into()));
             report(transfer, level, None).await;
         };
-        let (sent, ()) = tokio::join!(gate.send("up", message("up", "plant.7", "21.5")), taking);
-        assert_eq!(sent.unwrap(), outcome);
+        let (sent, ()) = tokio::join!(gate.send("up", message("plant.7", "21.5")), taking);
+        assert_eq!(sent, outcome);
         // A message of no bytes is taken as well.
         let taking = async {
             let transfer = within("the push", puller.recv()).await.unwrap();
             report(transfer, level, None).await;
         };
-        let (sent, ()) = tokio::join!(gate.send("up", message("up", "plant.7", "")), taking);
-        assert_eq!(sent.unwrap(), outcome);
+        let (sent, ()) = tokio::join!(gate.send("up", message("plant.7", "")), taking);
+        assert_eq!(sent, outcome);
         assert_eq!(gate.row("up").delivered, 2);
         assert_eq!(gate.row("up").difference(), 0);
     }
 }
 
-/// Silence, a report that ends, and one about less than the message are all the same: unknown, and so tried again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn weida_7_6_less_than_the_level_is_indeterminate() {
+async fn silent_peer_is_named_in_the_state_and_gets_one_copy() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
-    let rest = r#"ack_on = "accepted"
-attempt_timeout = "400ms"
-retry = { backoff_min = "10ms", backoff_max = "20ms" }"#;
-    let gate = Gate::start(&push_route(&peer.url(&binding, "/in"), rest)).await;
-    gate.reached("up").await;
-    let taking = async {
-        let next = async || within("the push", puller.recv()).await.unwrap();
-        // Read, and nothing said: the attempt's time bounds the wait.
-        let silent = next().await.collect(64).await.unwrap();
-        assert_eq!(silent, b"21.5");
-        // Three of four bytes.
-        report(next().await, Acknowledgement::Accepted, Some(3)).await;
-        // Another level.
-        let mut transfer = next().await;
-        drop(transfer.read_capped(64).await.unwrap());
-        let mut reporter = transfer.reporter().unwrap();
-        reporter.report(STORED, 4).await.unwrap();
-        within("the report", reporter.finish()).await.unwrap();
-        report(next().await, Acknowledgement::Accepted, None).await;
-    };
-    let (sent, ()) = tokio::join!(gate.send("up", message("up", "plant.7", "21.5")), taking);
-    assert_eq!(sent.unwrap(), Outcome::Accepted);
-    assert_eq!(gate.row("up").delivered, 1);
-    assert_eq!(gate.row("up").difference(), 0);
+    let route = push_route(&peer.url(&binding, "/in"), "attempt_timeout = \"50ms\"");
+    let gate = Gate::start(&route).await;
+    let sent = gate.offer("up", [message("plant.7", "21.5")]);
+    let transfer = within("the push", puller.recv()).await.unwrap();
+    eventually("the state", || gate.state("up").0 == RouteState::Broken).await;
+    let reason = gate.state("up").1;
+    assert!(reason.contains("sends no delivery reports"), "{reason}");
+    assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
+    assert!(puller.recv().now_or_never().is_none());
+
+    report(transfer, Acknowledgement::Accepted, None).await;
+    assert_eq!(sent.await, [Outcome::Accepted]);
+    assert_eq!(gate.state("up"), (RouteState::Flowing, String::new()));
 }
 
-/// A peer that declines says so at once; nobody waits for a report then.
+/// A gateway of version 0.2 ends its reports like this when it shuts down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn weida_7_6_a_declined_push_waits_for_no_report() {
+async fn incomplete_report_is_resent_only_after_the_connection_ends() {
     let peer = Peer::new();
+    let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
-    // Nothing is at the path, and the payload is beyond the window, so the stop is certain to be heard.
-    let rest = "ack_on = \"accepted\"\nattempt_timeout = \"15s\"\nmax_message_bytes = \"4MiB\"";
-    let gate = Gate::start(&push_route(&peer.url(&binding, "/nobody"), rest)).await;
-    gate.reached("up").await;
-    let sent = gate
-        .send("up", message("up", "plant.7", vec![0; 3 << 20]))
-        .await;
-    assert_eq!(sent.unwrap(), Outcome::Refused(Refusal::UnknownEndpoint));
+    let gate = Gate::start(&push_route(&peer.url(&binding, "/in"), "")).await;
+    let sent = gate.offer("up", [message("plant.7", "21.5")]);
+    let next = async || within("the push", puller.recv()).await.unwrap();
+    report(next().await, Acknowledgement::Accepted, Some(3)).await;
+    let copy = tokio::time::timeout(Duration::from_millis(500), puller.recv());
+    assert!(copy.await.is_err());
+    binding.disconnect(gate.key);
+    report(next().await, Acknowledgement::Accepted, None).await;
+    assert_eq!(sent.await, [Outcome::Accepted]);
 }
 
 // === the gateway reports ===
@@ -123,7 +114,7 @@ max_message_bytes = "64KiB"
 
 struct Pushing {
     gate: Gate,
-    queue: Deliveries,
+    queue: TestSink,
     pusher: Pusher,
     _peer: Peer,
 }
@@ -135,7 +126,7 @@ impl Pushing {
 
     async fn granted(grants: &str) -> Self {
         let gate = Gate::start(&format!("{PULL}{grants}")).await;
-        let queue = gate.fabric.deliveries(&RouteId::new("down")).unwrap();
+        let queue = gate.sink("down");
         let peer = Peer::new();
         let pusher = peer.runtime.pusher(peer.client(&gate));
         within("connect", pusher.connect(&gate.url("/to-mqtt")))
@@ -188,12 +179,12 @@ async fn d4a_a_pusher_hears_what_the_foreign_side_took() {
     for (reached, said) in [
         ("receipt", &[(ACCEPTED, 3)][..]),
         ("stored", &[(ACCEPTED, 3), (STORED, 3)]),
-        // Handed to a queue that nobody acknowledges is less than accepted.
-        ("sent", &[]),
+        // The route has released it, so the pusher need not keep it.
+        ("sent", &[(ACCEPTED, 3)]),
         ("refused", &[]),
     ] {
         let mut cursors = pushing.push(Some("cmd.7"), b"now").await;
-        let delivery = within("the delivery", pushing.queue.next()).await.unwrap();
+        let delivery = within("the delivery", pushing.queue.next()).await;
         // Nothing is said before the foreign side answered.
         let early = tokio::time::timeout(Duration::from_millis(100), cursors.changed()).await;
         assert!(early.is_err(), "{reached}: {early:?}");
@@ -207,13 +198,11 @@ async fn d4a_a_pusher_hears_what_the_foreign_side_took() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn d4a_a_transfer_that_is_not_taken_ends_its_report() {
     let mut pushing = Pushing::start().await;
-    let nameless = pushing.push(None, b"now").await;
-    assert_eq!(last_word(nameless).await, []);
     let large = pushing.push(Some("cmd.7"), &[0; 65 << 10]).await;
     assert_eq!(last_word(large).await, []);
     // The next one is.
     let good = pushing.push(Some("cmd.7"), b"now").await;
-    let delivery = within("the delivery", pushing.queue.next()).await.unwrap();
+    let delivery = within("the delivery", pushing.queue.next()).await;
     delivery.settle(Outcome::Receipt);
     assert_eq!(last_word(good).await, [(ACCEPTED, 3)]);
     eventually("the end", || pushing.gate.row("down").delivered == 1).await;

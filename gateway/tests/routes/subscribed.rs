@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use weida::{Admission, Limits, Runtime, RuntimeConfig};
 use weida_bridge::metrics::RouteState;
-use weida_bridge::{DropCause, Fabric, Outcome, RouteId};
+use weida_bridge::{DropCause, Outcome};
 use weida_gateway::config::{Input, load};
 
 use crate::world::{Gate, Peer, eventually, quick, within};
@@ -35,14 +35,11 @@ async fn s17_35_300_filters_share_a_connection_and_do_not_kill_it() {
     let gate = Gate::start(&tables).await;
     eventually("every filter", || publisher.filter_count() == 200).await;
     assert_eq!(publisher.subscriber_count(), 1);
-    let mut queues = [199, 7, 207].map(|n: u32| {
-        let id = RouteId::new(&format!("r{n}"));
-        gate.fabric.deliveries(&id).unwrap()
-    });
+    let mut queues = [199, 7, 207].map(|n: u32| gate.sink(&format!("r{n}")));
     assert_eq!(publisher.publish("t.199", "last").unwrap(), 1);
     assert_eq!(publisher.publish("t.7", "shared").unwrap(), 1);
     for (queue, payload) in queues.iter_mut().zip(["last", "shared", "shared"]) {
-        let delivery = within("the copy", queue.next()).await.unwrap();
+        let delivery = within("the copy", queue.next()).await;
         assert_eq!(delivery.envelope.payload, payload);
     }
     assert_eq!(
@@ -61,11 +58,11 @@ async fn gateway_8_1_a_small_route_costs_its_neighbour_nothing() {
     let url = peer.url(&binding, "/md");
     let small = route("small", &url, "t.#") + "max_message_bytes = \"1KiB\"\n";
     let gate = Gate::start(&(small + &route("large", &url, "t.*"))).await;
-    let mut large = gate.fabric.deliveries(&RouteId::new("large")).unwrap();
-    let mut small = gate.fabric.deliveries(&RouteId::new("small")).unwrap();
+    let mut large = gate.sink("large");
+    let mut small = gate.sink("small");
     eventually("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.1", vec![7; 3000]).unwrap(), 1);
-    let copy = within("the large copy", large.next()).await.unwrap();
+    let copy = within("the large copy", large.next()).await;
     assert_eq!(copy.envelope.payload.len(), 3000);
     copy.settle(Outcome::Receipt);
     eventually("its loss", || {
@@ -74,7 +71,7 @@ async fn gateway_8_1_a_small_route_costs_its_neighbour_nothing() {
     .await;
     assert_eq!(publisher.publish("t.3", "fits").unwrap(), 1);
     for queue in [&mut small, &mut large] {
-        let copy = within("the small copy", queue.next()).await.unwrap();
+        let copy = within("the small copy", queue.next()).await;
         assert_eq!(copy.envelope.payload, "fits");
         copy.settle(Outcome::Receipt);
     }
@@ -97,14 +94,14 @@ async fn gateway_8_1_a_full_route_holds_up_nobody_else() {
         + "overflow = \"block\"\nin_flight = 1\nbuffer = { messages = 1 }\n";
     let (before, after) = (route("before", &url, "#"), route("after", &url, "t.*"));
     let gate = Gate::start(&(before + &full + &after)).await;
-    let queue = |name: &str| gate.fabric.deliveries(&RouteId::new(name)).unwrap();
+    let queue = |name: &str| gate.sink(name);
     let (mut before, mut after, _unread) = (queue("before"), queue("after"), queue("full"));
     eventually("the filters", || publisher.filter_count() == 3).await;
     const COPIES: u64 = 200;
     for n in 0..COPIES {
         assert_eq!(publisher.publish("t.1", format!("{n}")).unwrap(), 1);
         for queue in [&mut before, &mut after] {
-            let copy = within("a copy", queue.next()).await.unwrap();
+            let copy = within("a copy", queue.next()).await;
             assert_eq!(copy.envelope.payload, format!("{n}"));
             copy.settle(Outcome::Receipt);
         }
@@ -173,7 +170,7 @@ async fn gateway_rule_7_a_publisher_that_closes_over_filters_is_tried_again() {
     let url = strict.url(&binding, "/md");
     let tables = [route("a", &url, "t.a"), route("b", &url, "t.b")].concat();
     let gate = Gate::start(&tables).await;
-    let mut queue = gate.fabric.deliveries(&RouteId::new("b")).unwrap();
+    let mut queue = gate.sink("b");
     // One filter is asked about on each connection, the second one ends it.
     eventually("closes", || asked.load(Ordering::Relaxed) >= 3).await;
     // Whether a close comes while the filters are written or after that is a matter of luck; that nobody feeds the route is
@@ -194,7 +191,7 @@ async fn gateway_rule_7_a_publisher_that_closes_over_filters_is_tried_again() {
     let _binding = generous.bind(port).await;
     eventually("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.b", "again").unwrap(), 1);
-    let delivery = within("the copy", queue.next()).await.unwrap();
+    let delivery = within("the copy", queue.next()).await;
     assert_eq!(delivery.envelope.payload, "again");
     delivery.settle(Outcome::Receipt);
     eventually("the route flows", || state("b") == RouteState::Flowing).await;
@@ -212,11 +209,11 @@ async fn gateway_rule_6_a_publisher_that_is_away_shows_in_the_state() {
     eventually("it is reached", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
     within("the end", peer.runtime.shutdown()).await;
-    let away = (
-        RouteState::Retrying,
-        Some("the weida publisher is disconnected"),
-    );
-    eventually("it is away", || state() == away).await;
+    eventually("it is away", || {
+        gate.state("a").1.contains("is disconnected")
+    })
+    .await;
+    assert_eq!(state().0, RouteState::Retrying);
     let again = Peer {
         identity,
         ..Peer::new()

@@ -6,22 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tempfile::TempDir;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tower_service::Service;
 use weida::{
     Binding, ClientTls, ClientTrust, Identity, Limits, Listener, ReconnectPolicy, Runtime,
     RuntimeConfig, ServerTls, Trust,
 };
+use weida_bridge::metrics::RouteState;
 use weida_bridge::{
-    Envelope, Fabric, FabricError, GatewayId, LedgerSnapshot, Outcome, RouteId, RouteService,
-    Scope, SessionRef,
+    Completer, ConnectionState, Counters, DeliveryId, Envelope, Fabric, GatewayId, Outcome,
+    RouteId, Scope, SessionRef, SinkHandle, Topic,
 };
-use weida_core::{Fingerprint, Topic};
+use weida_core::Fingerprint;
 use weida_gateway::config::{Config, Input, load};
-use weida_gateway::fabric::GatewayFabric;
+use weida_gateway::fabric::{CAPABILITY, GatewayFabric};
 use weida_gateway::route::RouteHandle;
+use weida_mqtt::MQTT;
 
 /// How long anything may take on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -109,12 +111,12 @@ pub(crate) struct Gate {
     pub(crate) key: Fingerprint,
     pub(crate) address: SocketAddr,
     addresses: Vec<SocketAddr>,
-    _sources: Scope,
-    _dials: Scope,
+    sources: Scope,
+    dials: Scope,
     _runtime: Runtime,
     pub(crate) cut: CancellationToken,
-    _bindings: Vec<Binding>,
-    _folder: TempDir,
+    bindings: Vec<Binding>,
+    folder: TempDir,
 }
 
 /// Checks a configuration: the tables given, beside listeners, a grant for MQTT and what else every file needs.
@@ -158,7 +160,11 @@ impl Gate {
         let config = configure(folder.path(), tables);
         let identity = Identity::generate().unwrap();
         let key = identity.fingerprint().unwrap();
-        let runtime = Runtime::new(quick()).unwrap();
+        let runtime = Runtime::new(RuntimeConfig {
+            private_capability: Some(CAPABILITY),
+            ..quick()
+        })
+        .unwrap();
         let tls = ClientTls::new(Trust::by_address()).with_identity(identity.clone());
         let cut = CancellationToken::new();
         let own = GatewayId(key.as_bytes()[..8].try_into().unwrap());
@@ -178,12 +184,12 @@ impl Gate {
             key,
             address: bindings[0].local_addr(),
             addresses: bindings.iter().map(Binding::local_addr).collect(),
-            _sources: sources,
-            _dials: dials,
+            sources,
+            dials,
             _runtime: runtime,
             cut,
-            _bindings: bindings,
-            _folder: folder,
+            bindings,
+            folder,
         }
     }
 
@@ -203,32 +209,117 @@ impl Gate {
         Arc::clone(found.unwrap())
     }
 
-    pub(crate) fn row(&self, name: &str) -> LedgerSnapshot {
-        self.route(name).parts().ledger.snapshot()
+    pub(crate) fn row(&self, name: &str) -> Counters {
+        self.route(name).engine().counters()
     }
 
-    pub(crate) fn ingress(&self, name: &str) -> RouteService {
-        self.fabric.ingress(&RouteId::new(name)).unwrap()
+    /// Returns a route's state and its reason, which is empty if there is none.
+    pub(crate) fn state(&self, name: &str) -> (RouteState, String) {
+        let (state, reason) = self.route(name).state(Instant::now());
+        (state, reason.unwrap_or_default().into_owned())
+    }
+
+    /// Replaces the `[[route]]` and `[[grant]]` tables.
+    pub(crate) fn reload(&mut self, tables: &str) {
+        let next = configure(self.folder.path(), tables);
+        let draft = self.fabric.prepare(&next, &self.fabric.others(&next));
+        draft
+            .unwrap()
+            .commit(&next, &mut self.sources, &mut self.dials);
+    }
+
+    /// Closes the connections that a peer has opened.
+    pub(crate) fn disconnect(&self, peer: Fingerprint) {
+        self.bindings[0].disconnect(peer);
+    }
+
+    /// Takes the place of a route's destination adapter.
+    pub(crate) fn sink(&self, name: &str) -> TestSink {
+        let sink = self.fabric.sink(&RouteId::new(name)).unwrap();
+        sink.set_state(ConnectionState::Connected);
+        TestSink(sink)
     }
 
     /// Waits until the route's destination is connected.
     pub(crate) async fn reached(&self, name: &str) {
         let route = self.route(name);
-        eventually("the destination", || route.parts().presence.is_here()).await;
+        eventually("the destination", || route.engine().is_connected()).await;
     }
 
-    /// Hands one message in as an adapter does, and waits for its end.
-    pub(crate) async fn send(&self, name: &str, message: Envelope) -> Result<Outcome, FabricError> {
-        let mut ingress = self.ingress(name);
-        within("room", ingress.ready()).await.unwrap();
-        within("the outcome", ingress.call(message)).await
+    /// Offers messages to a route at once, and returns a future for their outcomes in that order.
+    pub(crate) fn offer<I: IntoIterator<Item = Envelope>>(
+        &self,
+        name: &str,
+        messages: I,
+    ) -> impl Future<Output = Vec<Outcome>> + use<I> {
+        let mut source = self.fabric.source(&RouteId::new(name)).unwrap();
+        for (tag, message) in (0..).zip(messages) {
+            source.push(Some(tag), message);
+        }
+        let mut acks = Vec::new();
+        let _: Option<()> = source.acks(&mut acks).now_or_never();
+        async move {
+            while source.outstanding() > 0 {
+                within("an outcome", source.acks(&mut acks)).await;
+            }
+            acks.sort_by_key(|ack| ack.tag);
+            acks.into_iter().map(|ack| ack.outcome).collect()
+        }
+    }
+
+    /// Offers one message to a route and waits for its outcome.
+    pub(crate) async fn send(&self, name: &str, message: Envelope) -> Outcome {
+        self.offer(name, [message]).await.remove(0)
     }
 }
 
-/// A message as an MQTT session would bring it.
-pub(crate) fn message(route: &str, topic: &str, payload: impl Into<Bytes>) -> Envelope {
-    let topic = Topic::try_from(topic).unwrap();
-    let mut envelope = Envelope::new(RouteId::new(route), topic, payload.into(), Instant::now());
+/// A sink that takes one message at a time.
+pub(crate) struct TestSink(SinkHandle);
+
+/// A message that a [`TestSink`] has taken.
+pub(crate) struct Taken {
+    pub(crate) envelope: Arc<Envelope>,
+    pub(crate) deadline: Option<Instant>,
+    id: DeliveryId,
+    sink: Completer,
+}
+
+impl TestSink {
+    pub(crate) async fn next(&mut self) -> Taken {
+        let mut batch = Vec::new();
+        self.0.recv_many(&mut batch, 1).await.unwrap();
+        let delivery = batch.remove(0);
+        Taken {
+            envelope: delivery.envelope,
+            deadline: delivery.deadline,
+            id: delivery.id,
+            sink: self.0.completer(),
+        }
+    }
+
+    pub(crate) fn try_next(&mut self) -> Option<Taken> {
+        self.next().now_or_never()
+    }
+
+    /// Takes a message and confirms it.
+    pub(crate) async fn accept(&mut self) -> Arc<Envelope> {
+        let taken = within("a delivery", self.next()).await;
+        taken.settle(Outcome::Receipt);
+        taken.envelope
+    }
+}
+
+impl Taken {
+    pub(crate) fn settle(&self, outcome: Outcome) {
+        self.sink.complete([(self.id, outcome)]);
+    }
+}
+
+/// A message as an MQTT session would bring it. Dots in `topic` separate its levels.
+pub(crate) fn message(topic: &str, payload: impl Into<Bytes>) -> Envelope {
+    let topic = Topic::new(&MQTT, topic.replace('.', "/"));
+    let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
+    envelope.redeliverable = true;
     envelope.session = Some(Arc::new(SessionRef {
         adapter: "mqtt",
         listener: "mqtt".into(),

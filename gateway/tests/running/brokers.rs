@@ -76,7 +76,7 @@ fn gateway_7_3_a_broker_that_owes_an_answer_hears_the_goodbye() {
 }
 
 #[test]
-fn gateway_14_a_broker_that_refuses_everything_breaks_its_route() {
+fn route_is_failing_when_its_broker_rejects_a_message() {
     let (gateway, socket) = toward("", "");
     let (mut broker, mut client) = (welcome(&socket), gateway.client("a"));
     let mut state_after = |reason: u8| {
@@ -86,20 +86,16 @@ fn gateway_14_a_broker_that_refuses_everything_breaks_its_route() {
         client.hear(0x40);
         gateway.get("routes/out")["state"].clone()
     };
-    for _ in 1..20 {
-        assert_eq!(state_after(0x87), "idle");
-    }
+    assert_eq!(state_after(0), "flowing");
+    assert_eq!(state_after(0x87), "failing");
     let error = || gateway.get("routes/out")["last_error"]["message"].to_string();
-    until(|| error().contains("dead letter: not_authorized"));
-    assert_eq!(state_after(0x87), "broken");
+    until(|| error().contains("NotAuthorized (0x87)"));
     until(|| {
         gateway
             .lines("log")
             .iter()
-            .any(|it| it["code"] == "RTE014" && it["state"] == "broken")
+            .any(|it| it["code"] == "RTE014" && it["state"] == "failing")
     });
-    assert_eq!(state_after(0), "flowing");
-    assert!(error().contains("rejecting"), "it is remembered");
 }
 
 /// ZeroMQ stands for all that get another adapter for it, as AMQP brokers do.

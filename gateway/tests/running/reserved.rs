@@ -47,7 +47,7 @@ fn only_a_route_that_names_a_reserved_space_publishes_there() {
 
     let dead_letters = gateway.says("routes dead list up");
     assert_eq!(
-        dead_letters.matches("(bad_name)").count(),
+        dead_letters.matches(" bad_name ").count(),
         3,
         "{dead_letters}"
     );

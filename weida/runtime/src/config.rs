@@ -72,6 +72,15 @@ pub struct RuntimeConfig {
     /// packet less. For who waits for [receipts](crate::Delivery). A peer without
     /// the extension is not asked.
     pub prompt_receipts: bool,
+    /// A capability code that this runtime lists in its HELLO, by which two instances of one
+    /// application recognize each other. None by default. Other peers ignore it. Choose a random
+    /// number above 2^16: the protocol allocates the small ones.
+    ///
+    /// If both ends of a QUIC connection list the same code, it carries transfers that set
+    /// [`TransferMeta::needs_capability`](crate::TransferMeta::needs_capability), and one-way
+    /// transfers reach their endpoint in the order in which they were opened. Later transfers
+    /// wait at most [`Limits::header_timeout_ms`] for a missing header.
+    pub private_capability: Option<u64>,
     /// Bodies an outbox holds while no peer is live. 1000.
     pub outbox_messages: usize,
     /// Bytes those bodies may sum to. 8 MiB.
@@ -120,6 +129,7 @@ impl Default for RuntimeConfig {
             reconnect: ReconnectPolicy::default(),
             send_timeout: None,
             prompt_receipts: false,
+            private_capability: None,
             outbox_messages: 1000,
             outbox_bytes: 8 << 20,
             outbox_full: OutboxFull::Block,

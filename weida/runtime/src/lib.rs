@@ -84,7 +84,7 @@ mod trust;
 
 pub use config::RuntimeConfig;
 pub use connection::ConnectionId;
-pub use cursor::{CursorSet, Cursors, Reporter};
+pub use cursor::{CursorSet, Cursors, REFUSED_LEVEL, Reporter};
 pub use drain::Drained;
 pub use endpoint::{
     Bus, BusDrops, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Publisher, Pull,

@@ -252,6 +252,9 @@ async fn write(
     meta: &TransferMeta,
     body: &[u8],
 ) -> std::result::Result<(), Unstarted> {
+    connection
+        .check_capability(meta)
+        .map_err(Unstarted::Error)?;
     let ordered = Ordered::unread(connection, meta);
     let head = slot.head(meta, &ordered).map_err(Unstarted::Error)?;
     let stream = sequence::start(connection, slot.path(), head, Some(body)).await?;

@@ -189,6 +189,7 @@ impl<T> fmt::Debug for Queue<T> {
 }
 
 /// Where an item stands in line; ready when it does no more.
+#[derive(Debug)]
 #[must_use = "dropped, it takes its item out of the line"]
 pub(crate) struct Place<T> {
     queue: Arc<Queue<T>>,

@@ -71,12 +71,10 @@ impl Runtime {
         self.shared().expired()
     }
 
-    /// Arrivals of lost connections that found no room in their endpoint's queue
-    /// within 10 s, although their senders may have a receipt. That happens only
-    /// while many lost connections wait already: half of
-    /// [`max_connections_per_peer`](RuntimeConfig::max_connections_per_peer), or of
-    /// `max_connections` if that is less. Those wait as long as it takes. Numbered
-    /// arrivals always have the 10 s, and are not counted here. `[weida TX-10, INV-3]`
+    /// Returns how many arrivals of lost connections were still waiting for room in their
+    /// endpoint's queue when the runtime closed. Until then none is dropped: a lost connection
+    /// counts against [`max_connections`](RuntimeConfig::max_connections) until its arrivals are
+    /// queued. Numbered arrivals are not counted.
     pub fn given_up_arrivals(&self) -> u64 {
         self.shared().given_up.load(Ordering::Relaxed)
     }

@@ -35,10 +35,7 @@ pub(crate) struct Shared {
     /// Room for the words that a consumer is gone, while the acceptor they are for
     /// is full: as many as `max_connections`, over all paths. `[weida INV-14]`
     pub(crate) departures: Arc<Semaphore>,
-    /// Lost connections whose arrivals may wait for their reader without end: half
-    /// of the smaller cap on connections, so that they lock nobody out. `[weida TX-10]`
-    pub(crate) lingering: Semaphore,
-    /// Arrivals that waited for too long after a loss.
+    /// Arrivals of lost connections that were still unread when the runtime closed.
     pub(crate) given_up: AtomicU64,
     /// Cancelled when the runtime closes; redials and accept loops end.
     pub(crate) stop: CancellationToken,
@@ -64,7 +61,6 @@ struct Tracked {
 impl Shared {
     pub(crate) fn new(exec: Exec, config: RuntimeConfig) -> Arc<Self> {
         let departures = config.max_connections.min(Semaphore::MAX_PERMITS);
-        let lingering = departures.min(config.max_connections_per_peer) / 2;
         Arc::new(Self {
             tasks: exec.tasks(),
             exec,
@@ -73,7 +69,6 @@ impl Shared {
             sockets: ClientSockets::default(),
             copies: Pending::default(),
             departures: Arc::new(Semaphore::new(departures)),
-            lingering: Semaphore::new(lingering),
             given_up: AtomicU64::new(0),
             stop: CancellationToken::new(),
             leaving: CancellationToken::new(),

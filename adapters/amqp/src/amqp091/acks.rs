@@ -41,7 +41,6 @@ impl Acks {
     }
 
     /// How many the broker still counts as ours.
-    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.waiting.len() + self.done.len()
     }

@@ -3,11 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, FabricError, Pattern, Route};
+use weida_bridge::{AckOn, DeliveryClass, FabricError, Route};
 
-use super::config::{
-    Broker, ConnectorConfig, DeadLetter, ExchangeSink, Mechanism, QueueSource, ReplyVia,
-};
+use super::config::{Broker, ConnectorConfig, ExchangeSink, Mechanism, QueueSource, ReplyVia};
 use super::peer::{any_in_clear, sees_certificate};
 
 /// A configuration that cannot be honoured, with every reason found.
@@ -74,12 +72,6 @@ pub enum Refused {
         /// The broker.
         broker: Box<str>,
     },
-    /// The weida side of a route does not fit its direction.
-    #[error("route {route:?}: the pattern is not supported for this source or destination")]
-    WrongPattern {
-        /// The route.
-        route: Box<str>,
-    },
     /// A level or promise that this end cannot give.
     #[error("route {route:?}: {why}")]
     Impossible {
@@ -120,12 +112,12 @@ impl ConnectorConfig {
         }
         let mut routes = HashSet::new();
         let sources = self.sources.iter();
-        let sources = sources.map(|it| (&it.route, &it.broker, Direction::Ingress));
+        let sources = sources.map(|it| (&it.route, &it.broker, "source"));
         let sinks = self.sinks.iter();
-        let sinks = sinks.map(|it| (&it.route, &it.broker, Direction::Egress));
-        for (route, broker, direction) in sources.chain(sinks) {
+        let sinks = sinks.map(|it| (&it.route, &it.broker, "sink"));
+        for (route, broker, end) in sources.chain(sinks) {
             let name = route.id.as_str();
-            if !routes.insert((name, direction)) {
+            if !routes.insert((name, end)) {
                 refused.push(Refused::DuplicateRoute { name: name.into() });
             }
             if !names.contains(broker) {
@@ -138,8 +130,7 @@ impl ConnectorConfig {
             range(&mut refused, route, at, got, 1, MAX_MESSAGE);
         }
         for source in &self.sources {
-            let broker = self.brokers.iter().find(|it| it.name == source.broker);
-            source.check(broker, &mut refused);
+            source.check(&mut refused);
         }
         for sink in &self.sinks {
             sink.check(&mut refused);
@@ -202,25 +193,10 @@ impl Broker {
 }
 
 impl QueueSource {
-    fn check(&self, broker: Option<&Broker>, refused: &mut Vec<Refused>) {
+    fn check(&self, refused: &mut Vec<Refused>) {
         let route = &self.route;
-        if route.direction != Direction::Ingress || route.pattern.direction() != Direction::Ingress
-        {
-            refused.push(Refused::WrongPattern {
-                route: route.id.as_str().into(),
-            });
-        }
-        let (prefetch, attempts) = (u64::from(self.prefetch), u64::from(self.max_attempts));
+        let prefetch = u64::from(self.prefetch);
         range(refused, route, "from.prefetch", prefetch, 1, 65_535);
-        let most = u64::from(u32::MAX);
-        range(
-            refused,
-            route,
-            "dead_letter.max_attempts",
-            attempts,
-            1,
-            most,
-        );
         let mut cannot = |why| {
             refused.push(Refused::Impossible {
                 route: route.id.as_str().into(),
@@ -228,16 +204,8 @@ impl QueueSource {
             });
         };
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
-        if route.pattern == Pattern::Publish && (lossless || route.ack_on != AckOn::Sent) {
-            cannot(
-                "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"",
-            );
-        }
         if lossless && route.ack_on == AckOn::Sent {
             cannot("at-least-once delivery requires ack_on = \"receipt\" or higher");
-        }
-        if broker.is_some_and(|broker| self.max_hold >= broker.consumer_timeout) {
-            cannot("max_hold must be shorter than the broker's consumer_timeout");
         }
         if lossless && self.stream_offset.is_some() {
             cannot("a stream queue cannot requeue messages; set delivery = \"at-most-once\"");
@@ -245,27 +213,14 @@ impl QueueSource {
         if self.queue.is_empty() && self.topology.queue("").is_none() {
             cannot("the source has no queue; set queue or declare one");
         }
-        let dead_letters = self.topology.dead_letters(&self.queue);
-        if self.dead_letter == (DeadLetter::Broker { asserted: false }) && !dead_letters {
-            cannot(
-                "cannot verify that the queue has a dead letter exchange; if it has one, set dead_letter.asserted",
-            );
-        }
     }
 }
 
 impl ExchangeSink {
     fn check(&self, refused: &mut Vec<Refused>) {
         let route = &self.route;
-        if route.direction != Direction::Egress || route.pattern.direction() != Direction::Egress {
-            refused.push(Refused::WrongPattern {
-                route: route.id.as_str().into(),
-            });
-        }
         let in_flight = u64::from(self.in_flight);
         range(refused, route, "in_flight", in_flight, 1, 65_535);
-        let pending = self.max_pending_replies as u64;
-        range(refused, route, "max_pending_replies", pending, 1, 1 << 20);
         let mut cannot = |why| {
             refused.push(Refused::Impossible {
                 route: route.id.as_str().into(),
@@ -278,14 +233,14 @@ impl ExchangeSink {
             AckOn::Stored => cannot(
                 "cannot verify that the queues bound to the exchange are durable; if they are, set sink_durability = \"stored\"",
             ),
-            AckOn::Reply if route.pattern == Pattern::Reply => {}
+            AckOn::Reply if route.is_request => {}
             AckOn::Processed | AckOn::Reply => {
                 cannot(
                     "the broker only confirms that it accepted a message; set ack_on = \"accepted\"",
                 );
             }
         }
-        let asks = route.pattern == Pattern::Reply && self.reply != ReplyVia::None;
+        let asks = route.is_request && self.reply != ReplyVia::None;
         if asks && route.delivery == DeliveryClass::AtLeastOnce {
             cannot("requests are not retried; set delivery = \"at-most-once\"");
         }
@@ -293,31 +248,18 @@ impl ExchangeSink {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use weida_bridge::{AckOn, RetainPolicy, RouteId, Template, WEIDA};
+mod tests {
+    use weida_bridge::{RouteId, Template};
 
     use super::super::config::StreamOffset;
     use super::*;
     use crate::AMQP;
 
-    /// A route that both versions of AMQP can have.
-    pub(crate) fn route(pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> Route {
-        let space = match pattern.direction() {
-            Direction::Ingress => &WEIDA,
-            Direction::Egress => &AMQP,
-        };
+    fn route(ack_on: AckOn) -> Route {
         Route {
-            id: RouteId::new("r"),
-            direction: pattern.direction(),
-            pattern,
-            delivery,
+            delivery: DeliveryClass::AtLeastOnce,
             ack_on,
-            topic: Template::identity(space),
-            labels: false,
-            retain: RetainPolicy::AsPublished,
-            max_message_bytes: 1 << 20,
-            timeout: None,
-            loss: Vec::new(),
+            ..Route::new(RouteId::new("r"), Template::identity(&AMQP))
         }
     }
 
@@ -338,12 +280,7 @@ pub(super) mod tests {
     /// Each row of the table that concerns a queue, with the word that its reason must hold. [amqp 15]
     #[test]
     fn amqp_15_refused_sources() {
-        use DeliveryClass::{AtLeastOnce, AtMostOnce};
-        let good = QueueSource::new(
-            route(Pattern::Push, AtLeastOnce, AckOn::Receipt),
-            "rabbit",
-            "orders",
-        );
+        let good = QueueSource::new(route(AckOn::Receipt), "rabbit", "orders");
         let refusals = |source: QueueSource| {
             problems(&ConnectorConfig {
                 brokers: vec![broker()],
@@ -358,33 +295,17 @@ pub(super) mod tests {
             refusals(source)
         };
         assert!(with(|it| it.prefetch = 0).contains("prefetch"));
-        assert!(with(|it| it.max_hold = Duration::from_secs(1800)).contains("max_hold"));
-        assert!(
-            with(|it| it.dead_letter = DeadLetter::Broker { asserted: false }).contains("asserted")
-        );
-        assert_eq!(
-            with(|it| it.dead_letter = DeadLetter::Broker { asserted: true }),
-            ""
-        );
         assert!(with(|it| it.stream_offset = Some(StreamOffset::First)).contains("stream"));
         assert!(with(|it| it.queue = "".into()).contains("has no queue"));
         assert!(with(|it| it.broker = "other".into()).contains("unknown AMQP 0-9-1 broker"));
         assert!(with(|it| it.route.ack_on = AckOn::Sent).contains("receipt"));
-        let fan_out = route(Pattern::Publish, AtLeastOnce, AckOn::Sent);
-        assert!(refusals(QueueSource::new(fan_out, "rabbit", "q")).contains("weida publish"));
-        let fan_out = route(Pattern::Publish, AtMostOnce, AckOn::Sent);
-        assert_eq!(refusals(QueueSource::new(fan_out, "rabbit", "q")), "");
     }
 
     /// A level that the broker cannot certify is refused, never quietly lowered. [reconciled 4]
     #[test]
     fn amqp_15_refused_sinks() {
         let refusals = |ack_on, stored| {
-            let mut sink = ExchangeSink::new(
-                route(Pattern::Pull, DeliveryClass::AtLeastOnce, ack_on),
-                "rabbit",
-                "events",
-            );
+            let mut sink = ExchangeSink::new(route(ack_on), "rabbit", "events");
             sink.stored = stored;
             problems(&ConnectorConfig {
                 brokers: vec![broker()],

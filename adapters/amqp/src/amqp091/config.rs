@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use weida_bridge::Reconnect;
-use weida_bridge::{MetaNames, Route};
+use weida_bridge::Route;
 use zeroize::Zeroizing;
 
 use super::addr::BrokerAddr;
@@ -58,8 +58,6 @@ pub struct Broker {
     pub frame_max: u32,
     /// Channels of one connection. Default 64: one per route and direction, and one for what routes publish beside.
     pub channel_max: u16,
-    /// How long the broker lets a delivery wait before it closes the channel. Default 30 min, RabbitMQ's own.
-    pub consumer_timeout: Duration,
 }
 
 impl Broker {
@@ -80,7 +78,6 @@ impl Broker {
             connection_name: "weida-gateway".into(),
             frame_max: 128 << 10,
             channel_max: 64,
-            consumer_timeout: Duration::from_secs(30 * 60),
         }
     }
 }
@@ -168,20 +165,8 @@ pub struct QueueSource {
     pub topology: Topology,
     /// Deliveries that may be unsettled: the route's whole window. Default 128.
     pub prefetch: u16,
-    /// One delivery after the other, so that their order crosses the route. Default false.
-    pub in_order: bool,
-    /// How long a delivery may wait for weida before it goes back to the queue. Default 10 min.
-    pub max_hold: Duration,
-    /// Attempts that may fail before a message is poison. Default 16.
-    pub max_attempts: u32,
-    /// What becomes of poison.
-    pub dead_letter: DeadLetter,
     /// Where reading a stream begins; only for streams, which keep no position for us.
     pub stream_offset: Option<StreamOffset>,
-    /// The pattern that `{1}` and `{rest}` of the route's template refer to. Default `#`.
-    pub filter: Box<str>,
-    /// Headers that stay behind. With any, headers beyond the bound stay behind too instead of ending the message.
-    pub drop_meta: MetaNames,
 }
 
 impl QueueSource {
@@ -194,39 +179,9 @@ impl QueueSource {
             queue: queue.into(),
             topology: Topology::Passive,
             prefetch: 128,
-            in_order: false,
-            max_hold: Duration::from_secs(600),
-            max_attempts: 16,
-            dead_letter: DeadLetter::Route,
             stream_offset: None,
-            filter: "#".into(),
-            drop_meta: MetaNames::default(),
         }
     }
-}
-
-/// What becomes of a message that cannot be delivered. [amqp 13]
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeadLetter {
-    /// The route keeps it: acknowledged when it did. What the route does not keep is rejected, and the queue's own dead letter exchange gets
-    /// it if there is one.
-    Route,
-    /// The queue's own dead letter exchange gets it. `asserted` vouches for one that we did not declare.
-    Broker {
-        /// The operator says that the queue has one.
-        asserted: bool,
-    },
-    /// A copy with the reason in its headers goes to this exchange; acknowledged when the broker has it.
-    Exchange {
-        /// The exchange.
-        exchange: Box<str>,
-        /// Its routing key.
-        routing_key: Box<str>,
-    },
-    /// The route stops, and the message stays in the queue.
-    Stop,
-    /// It is acknowledged, dropped and counted.
-    Discard,
 }
 
 /// Where reading a stream begins.
@@ -259,20 +214,14 @@ pub struct ExchangeSink {
     pub mandatory: bool,
     /// Messages without the broker's confirmation. Default 256.
     pub in_flight: u16,
-    /// Longest wait for a confirmation. Default 30 s.
-    pub attempt_timeout: Duration,
     /// What the operator says of the queues behind the exchange: confirmed messages are on stable storage. Default false.
     pub stored: bool,
     /// Writes our login into `user-id`. Default false.
     pub set_user_id: bool,
     /// Lets `CC` and `BCC` of weida peers through, which add routing keys. Default false.
     pub allow_cc: bool,
-    /// The weida filter that `{1}` and `{rest}` of the template refer to. Default `#`.
-    pub filter: Box<str>,
     /// Reply routes: how the answer is found.
     pub reply: ReplyVia,
-    /// Reply routes: requests that may wait for their answer. Default 4096.
-    pub max_pending_replies: usize,
 }
 
 impl ExchangeSink {
@@ -287,13 +236,10 @@ impl ExchangeSink {
             persistent: true,
             mandatory: true,
             in_flight: 256,
-            attempt_timeout: Duration::from_secs(30),
             stored: false,
             set_user_id: false,
             allow_cc: false,
-            filter: "#".into(),
             reply: ReplyVia::Direct,
-            max_pending_replies: 4096,
         }
     }
 }

@@ -7,11 +7,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span};
-use weida_bridge::{Fabric, FabricError, Pattern, Scope};
+use weida_bridge::{Fabric, FabricError, Scope};
 
 use super::check::{ConfigError, Refused};
-use super::config::{Broker, ConnectorConfig, DeadLetter, QueueSource};
-use super::link::{ConnectionState, Link};
+use super::config::{Broker, ConnectorConfig, QueueSource};
+use super::link::{Link, LinkState};
 use super::metrics::BrokerMetrics;
 use super::peer::session;
 use crate::bridge::{SidePublisher, Sink, Source};
@@ -75,14 +75,14 @@ impl Connector {
         let sources: Vec<&QueueSource> = sources.collect();
         let sinks = config.sinks.iter().filter(|it| it.broker == broker.name);
         let sinks: Vec<_> = sinks.collect();
-        let writes = !sinks.is_empty() || sources.iter().any(|it| publishes(it));
+        let writes = !sinks.is_empty() || sources.iter().any(|it| it.route.is_request);
         // Without a route there is one connection all the same, so that the state of the broker is known.
         let reads = !sources.is_empty() || !writes;
         let metrics = BrokerMetrics::new(usize::from(reads) + usize::from(writes), Instant::now());
         let metrics = Arc::new(metrics);
         let shared = Arc::new(broker.clone());
         let mut link = |number, purpose| {
-            let (state, seen) = watch::channel(ConnectionState::START);
+            let (state, seen) = watch::channel(LinkState::START);
             self.links.push(Link {
                 broker: Arc::clone(&shared),
                 metrics: Arc::clone(&metrics),
@@ -95,7 +95,7 @@ impl Connector {
         let reading = reads.then(|| link(0, "reads"));
         let writing = writes.then(|| link(usize::from(reads), "writes"));
         // A route without a connection of its own kind has nothing to say there.
-        let silent = || watch::channel(ConnectionState::START).1;
+        let silent = || watch::channel(LinkState::START).1;
         let reading = reading.unwrap_or_else(silent);
         let writing = writing.unwrap_or_else(silent);
         let shown = session(&broker.name, &broker.addrs);
@@ -108,14 +108,14 @@ impl Connector {
         for source in sources {
             let side = Arc::new(SidePublisher::new(writing.clone()));
             let (state, shown) = (reading.clone(), Arc::clone(&shown));
-            match Source::new(source.clone(), fabric, &metrics, state, side, shown) {
+            match Source::new(source.clone(), &**fabric, &metrics, state, side, shown) {
                 Ok(source) => self.sources.push(source),
                 Err(error) => unknown(source.route.id.as_str(), error),
             }
         }
         for sink in sinks {
             let state = writing.clone();
-            match Sink::new(sink.clone(), fabric, &metrics, state, &broker.user_name) {
+            match Sink::new(sink.clone(), &**fabric, &metrics, state, &broker.user_name) {
                 Ok(sink) => self.sinks.push(sink),
                 Err(error) => unknown(sink.route.id.as_str(), error),
             }
@@ -190,10 +190,4 @@ impl std::fmt::Debug for Connector {
             .field("brokers", &self.metrics.len())
             .finish_non_exhaustive()
     }
-}
-
-/// Whether a route that reads a queue has something to publish: replies, or dead letters.
-fn publishes(source: &QueueSource) -> bool {
-    source.route.pattern == Pattern::Request
-        || matches!(source.dead_letter, DeadLetter::Exchange { .. })
 }

@@ -7,6 +7,7 @@
 //! Everything that belongs to a connection is owned by it and ends with it. A route that hears of a new generation starts
 //! anew on it; nothing of an older one can be settled there by mistake.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_bridge::{Backoff, Reconnect};
+use weida_bridge::{Backoff, ConnectionState, Reconnect};
 
 use super::config::Broker;
 use super::io::{Change, Connection, Fault, OpenError, open};
@@ -29,34 +30,35 @@ const REFUSED_WAIT: Duration = Duration::from_secs(5);
 
 /// What routes see of a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectionState {
+pub(crate) struct LinkState {
     /// Counts connections; 0 before the first.
     pub(crate) generation: u64,
     /// The open connection.
     pub(crate) connection: Option<Arc<Connection>>,
-    /// The broker takes no messages on it for now.
-    pub(crate) blocked: bool,
-    /// Why there is none.
-    pub(crate) away: &'static str,
-    /// Somebody has to change something first.
-    pub(crate) broken: bool,
+    /// The state that routes report. An open connection is not `Connected` while the broker
+    /// blocks publishing on it.
+    pub(crate) state: ConnectionState,
 }
 
-impl ConnectionState {
+impl LinkState {
     pub(super) const START: Self = Self {
         generation: 0,
         connection: None,
-        blocked: false,
-        away: "the broker was not reached yet",
-        broken: false,
+        state: ConnectionState::Reconnecting(Cow::Borrowed("the broker was not reached yet")),
     };
+
+    /// Returns the connection if it is open and not blocked.
+    pub(crate) fn usable(&self) -> Option<&Arc<Connection>> {
+        let is_connected = matches!(self.state, ConnectionState::Connected);
+        self.connection.as_ref().filter(|_| is_connected)
+    }
 }
 
 /// The connections of one purpose to one broker.
 pub(super) struct Link {
     pub(super) broker: Arc<Broker>,
     pub(super) metrics: Arc<BrokerMetrics>,
-    pub(super) state: watch::Sender<ConnectionState>,
+    pub(super) state: watch::Sender<LinkState>,
     /// Its place in the broker's status.
     pub(super) number: usize,
     /// `reads` or `writes`, for the broker's own tools.
@@ -106,7 +108,7 @@ impl Link {
         self.metrics.ended(Ended::Shutdown).add(1);
         self.state.send_modify(|state| {
             state.connection = None;
-            state.away = "the gateway is shutting down";
+            state.state = ConnectionState::Reconnecting("the gateway is shutting down".into());
         });
     }
 
@@ -118,15 +120,15 @@ impl Link {
         self.metrics.connects.add(1);
         self.set_state(BrokerState::Running, None);
         self.state.send_modify(|state| {
-            *state = ConnectionState {
+            *state = LinkState {
                 generation: state.generation + 1,
                 connection: Some(Arc::clone(&connection)),
-                ..ConnectionState::START
+                state: ConnectionState::Connected,
             };
         });
         let fault = loop {
             let Some(change) = stop.run_until_cancelled(events.next()).await else {
-                self.set_blocked(false);
+                self.metrics.set_blocked(false, Instant::now());
                 connection.close().await;
                 return None;
             };
@@ -137,30 +139,31 @@ impl Link {
                         BrokerState::Blocked,
                         Some("the broker has blocked publishing; check its memory and disk alarms"),
                     );
-                    self.set_blocked(true);
+                    self.set_blocked(Some(&reason));
                 }
                 Change::Unblocked => {
                     info!("broker unblocked publishing");
                     self.set_state(BrokerState::Running, None);
-                    self.set_blocked(false);
+                    self.set_blocked(None);
                 }
                 Change::Ended(fault) => break fault,
             }
         };
-        self.set_blocked(false);
+        self.metrics.set_blocked(false, Instant::now());
         Some(Over {
             opened: Some(opened),
             ..broke(&fault)
         })
     }
 
-    fn set_blocked(&self, blocked: bool) {
-        self.metrics.set_blocked(blocked, Instant::now());
-        self.state.send_if_modified(|state| {
-            let news = state.blocked != blocked;
-            state.blocked = blocked;
-            news
+    fn set_blocked(&self, reason: Option<&str>) {
+        self.metrics.set_blocked(reason.is_some(), Instant::now());
+        let state = reason.map_or(ConnectionState::Connected, |reason| {
+            let broker = &self.broker.name;
+            let reason = format!("broker {broker:?} has blocked publishing: {reason}");
+            ConnectionState::Reconnecting(reason.into())
         });
+        self.state.send_modify(|link| link.state = state);
     }
 
     fn set_state(&self, state: BrokerState, reason: Option<&'static str>) {
@@ -177,8 +180,7 @@ impl Link {
         over.tell(&self.metrics, self.number, wait);
         self.state.send_modify(|state| {
             state.connection = None;
-            state.away = over.why;
-            state.broken = over.broken;
+            state.state = over.state();
         });
     }
 }
@@ -218,6 +220,18 @@ impl Over {
             since: Instant::now(),
         };
         metrics.set_status(number, status);
+    }
+
+    /// Returns the state for routes to report, including the broker's error text.
+    pub(crate) fn state(&self) -> ConnectionState {
+        let reason = match self.said.as_deref().filter(|said| *said != self.why) {
+            Some(said) => format!("{}: {said}", self.why).into(),
+            None => self.why.into(),
+        };
+        match self.broken {
+            true => ConnectionState::Failed(reason),
+            false => ConnectionState::Reconnecting(reason),
+        }
     }
 
     pub(crate) const fn new(ended: Ended, why: &'static str) -> Self {

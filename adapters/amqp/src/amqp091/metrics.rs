@@ -70,8 +70,6 @@ pub struct BrokerMetrics {
     pub nacked: Counter,
     /// Times a broker ended the reading of a queue, as it does when the queue goes.
     pub consumer_cancelled: Counter,
-    /// Deliveries that waited for weida for too long and went back to their queue.
-    pub hold_expired: Counter,
     /// Messages that no queue took.
     pub unroutable: Counter,
     /// Messages sent again after a connection ended before their confirmation.
@@ -80,7 +78,7 @@ pub struct BrokerMetrics {
     pub reply_orphan: Counter,
     /// Answers whose requester was gone.
     pub reply_undeliverable: Counter,
-    /// Copies of messages that could not be delivered, written to an exchange.
+    /// Deliveries that the route dead-lettered.
     pub dead_lettered: Counter,
     /// Headers with reserved names that were removed.
     pub reserved_meta_removed: Counter,
@@ -113,7 +111,6 @@ impl BrokerMetrics {
             settle_stale: Counter::default(),
             nacked: Counter::default(),
             consumer_cancelled: Counter::default(),
-            hold_expired: Counter::default(),
             unroutable: Counter::default(),
             republished: Counter::default(),
             reply_orphan: Counter::default(),
@@ -216,7 +213,6 @@ impl BrokerMetrics {
             ("settle_stale_total", &self.settle_stale),
             ("nacked_total", &self.nacked),
             ("consumer_cancelled_total", &self.consumer_cancelled),
-            ("hold_expired_total", &self.hold_expired),
             ("unroutable_total", &self.unroutable),
             ("republished_total", &self.republished),
             ("reply_orphan_total", &self.reply_orphan),

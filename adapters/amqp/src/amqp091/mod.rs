@@ -11,15 +11,12 @@
 //! | `connector` | the public face: make, run |
 //! | `link` | connections that follow each other |
 //! | `acks` | the fewest words that settle deliveries |
-//! | `attempts` | how often a message was tried |
-//! | `pending` | requests that wait for their answer |
 //! | `value` | field values and messages |
 //! | `io` | the library that speaks 0-9-1 |
 //! | `metrics` | counters and state of one broker |
 
 mod acks;
 mod addr;
-mod attempts;
 mod check;
 mod config;
 mod connector;
@@ -27,32 +24,29 @@ mod io;
 mod link;
 mod metrics;
 mod peer;
-mod pending;
 mod topology;
 mod value;
 
 pub use addr::{BadAddr, BrokerAddr};
 pub use check::{ConfigError, Refused};
 pub use config::{
-    Broker, BrokerTls, ConnectorConfig, DeadLetter, ExchangeSink, Mechanism, QueueSource,
-    Reconnect, ReplyVia, Secret, StreamOffset,
+    Broker, BrokerTls, ConnectorConfig, ExchangeSink, Mechanism, QueueSource, Reconnect, ReplyVia,
+    Secret, StreamOffset,
 };
 pub use connector::Connector;
 pub use metrics::{BrokerMetrics, BrokerState, BrokerStatus, Ended};
 pub use topology::{Binding, Bound, Declared, Exchange, Queue, QueueKind, Topology};
 pub use value::{Table, Value};
 
-pub(crate) use acks::{Ack, Acks};
-pub(crate) use attempts::{Attempted, Attempts};
-#[cfg(all(test, feature = "amqp10"))]
-pub(crate) use check::tests::route;
-pub(crate) use io::{Answer, Channel, Connection, Consume, Consumer, Delivered, Fault};
+pub(crate) use acks::Acks;
+pub(crate) use io::{
+    Answer, Channel, Confirmation, Connection, Consume, Consumer, Delivered, Fault,
+};
 #[cfg(feature = "amqp10")]
 pub(crate) use io::{OpenError, Stream, dial};
-pub(crate) use link::ConnectionState;
+pub(crate) use link::LinkState;
 #[cfg(feature = "amqp10")]
 pub(crate) use link::{Over, not_opened};
 #[cfg(feature = "amqp10")]
 pub(crate) use peer::{any_in_clear, sees_certificate, session};
-pub(crate) use pending::Pending;
 pub(crate) use value::{NO_TEXT, Properties, Received};

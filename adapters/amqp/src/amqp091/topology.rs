@@ -187,12 +187,6 @@ pub enum Bound {
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
 impl Topology {
-    /// Whether the queue `name` was declared with a dead letter exchange.
-    pub(crate) fn dead_letters(&self, name: &str) -> bool {
-        self.queue(name)
-            .is_some_and(|queue| queue.dead_letter_exchange.is_some())
-    }
-
     /// The declared queue of this name; the empty one is the first.
     pub(crate) fn queue(&self, name: &str) -> Option<&Queue> {
         let Self::Declare(declared) = self else {
@@ -290,12 +284,6 @@ mod tests {
         ];
         assert_eq!(queue.arguments(), expected);
         assert_eq!(Queue::new("orders").arguments(), Table::new());
-        let topology = Topology::Declare(Declared {
-            queues: vec![queue],
-            ..Declared::default()
-        });
-        assert!(topology.dead_letters("orders") && topology.dead_letters(""));
-        assert!(!topology.dead_letters("other") && !Topology::Passive.dead_letters("orders"));
     }
 
     /// What a broker's confirmation certifies depends on the queue. [amqp 5.2]

@@ -83,6 +83,33 @@ impl Properties {
         headers.find(|(have, _)| **have == *name).map(|(_, it)| it)
     }
 
+    /// Returns the size of the content header frame that carries these properties.
+    pub(crate) fn frame_len(&self) -> usize {
+        // Frame header and end, class, weight, body size, flags, delivery mode.
+        const FIXED: usize = 8 + 14 + 1;
+        let strings = [
+            &self.content_type,
+            &self.content_encoding,
+            &self.correlation_id,
+            &self.reply_to,
+            &self.expiration,
+            &self.message_id,
+            &self.kind,
+            &self.user_id,
+            &self.app_id,
+        ];
+        let strings: usize = strings
+            .into_iter()
+            .flatten()
+            .map(|text| 1 + text.len())
+            .sum();
+        let headers = match self.headers.is_empty() {
+            true => 0,
+            false => table_len(&self.headers),
+        };
+        FIXED + strings + headers + self.priority.map_or(0, |_| 1) + self.timestamp.map_or(0, |_| 8)
+    }
+
     /// The first key of the metadata whose name or value should be a short string and is none.
     pub(crate) fn unsendable(&self) -> Option<&str> {
         let values = [
@@ -97,6 +124,28 @@ impl Properties {
             .filter_map(|(key, text)| Some((key, text.as_deref()?)));
         let mut all = values.chain(self.headers.iter().map(|(name, _)| (&**name, &**name)));
         all.find(|(_, text)| !is_short(text)).map(|(key, _)| key)
+    }
+}
+
+fn table_len(table: &Table) -> usize {
+    let entries = table
+        .iter()
+        .map(|(name, value)| 1 + name.len() + value_len(value));
+    4 + entries.sum::<usize>()
+}
+
+fn value_len(value: &Value) -> usize {
+    1 + match value {
+        Value::Void => 0,
+        Value::Bool(_) | Value::I8(_) | Value::U8(_) => 1,
+        Value::I16(_) | Value::U16(_) => 2,
+        Value::I32(_) | Value::U32(_) | Value::F32(_) => 4,
+        Value::Decimal { .. } => 5,
+        Value::I64(_) | Value::F64(_) | Value::Timestamp(_) => 8,
+        Value::Text(text) => 4 + text.len(),
+        Value::Octets(bytes) | Value::Bytes(bytes) => 4 + bytes.len(),
+        Value::Array(values) => 4 + values.iter().map(value_len).sum::<usize>(),
+        Value::Table(table) => table_len(table),
     }
 }
 

@@ -302,7 +302,7 @@ fn host(
         .iter()
         .filter(|it| it.listener == listener.name)
     {
-        match Outflow::new(route.clone(), fabric) {
+        match Outflow::new(route.clone(), &**fabric) {
             Ok(outlet) => outlets.push(Arc::new(outlet)),
             Err(source) => refused.push(Refused::Fabric {
                 route: route.route.id.as_str().into(),

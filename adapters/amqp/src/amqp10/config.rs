@@ -7,9 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::{
-    AckOn, BoxFuture, DeliveryClass, Direction, FabricError, MetaNames, Pattern, Route,
-};
+use weida_bridge::{AckOn, BoxFuture, DeliveryClass, FabricError, MetaNames, Route};
 
 use super::termini::Termini;
 use crate::error::TlsError;
@@ -113,8 +111,6 @@ pub struct ListenerConfig {
     pub max_message_bytes: usize,
     /// Largest frame. Default 64 KiB.
     pub max_frame_bytes: u32,
-    /// How long a message may wait for weida before its sender has it back. Default 10 min.
-    pub max_hold: Duration,
     /// Keeps what clients have not settled of links that ask for it, beyond their connections and our process. Default false.
     pub durable_terminus: bool,
     /// Links of one login or certificate that are kept. Default 64.
@@ -153,7 +149,6 @@ impl ListenerConfig {
             idle_timeout: Duration::from_secs(30),
             max_message_bytes: 1 << 20,
             max_frame_bytes: 64 << 10,
-            max_hold: Duration::from_secs(600),
             durable_terminus: false,
             max_termini_per_principal: 64,
             anonymous_sessions: false,
@@ -237,10 +232,8 @@ pub struct EgressRoute {
     pub listener: Box<str>,
     /// What clients attach to; a leading `/` may be there or not.
     pub address: Box<str>,
-    /// The weida filter that `{1}` and `{rest}` of the template refer to. Default `#`.
-    pub filter: Box<str>,
-    /// Attempts that may fail before a message is given up. Default 16.
-    pub max_attempts: u32,
+    /// Every receiver gets each message, instead of one of them. Default false.
+    pub fans_out: bool,
     /// Its messages may wait for a client in our store, which then answers for them to their source. False where the source looks after
     /// those that nobody takes. Default true.
     pub may_keep: bool,
@@ -254,8 +247,7 @@ impl EgressRoute {
             route,
             listener: listener.into(),
             address: address.into(),
-            filter: "#".into(),
-            max_attempts: 16,
+            fans_out: false,
             may_keep: true,
         }
     }
@@ -393,12 +385,13 @@ impl Config {
         let mut routes = HashSet::new();
         let mut addresses = HashSet::new();
         let ingress = self.ingress.iter();
-        let ingress = ingress.map(|it| (&it.route, &it.listener, &it.address, Direction::Ingress));
+        let ingress = ingress.map(|it| (&it.route, &it.listener, &it.address, None));
         let egress = self.egress.iter();
-        let egress = egress.map(|it| (&it.route, &it.listener, &it.address, Direction::Egress));
-        for (route, listener, address, direction) in ingress.chain(egress) {
+        let egress = egress.map(|it| (&it.route, &it.listener, &it.address, Some(it.fans_out)));
+        for (route, listener, address, fans_out) in ingress.chain(egress) {
+            let is_source = fans_out.is_none();
             let name = || Box::<str>::from(route.id.as_str());
-            if !routes.insert((route.id.clone(), direction)) {
+            if !routes.insert((route.id.clone(), is_source)) {
                 refused.push(Refused::DuplicateRoute { name: name() });
             }
             if !names.contains(listener) {
@@ -407,13 +400,13 @@ impl Config {
                     listener: listener.clone(),
                 });
             }
-            if !addresses.insert((listener, bare(address), direction)) {
+            if !addresses.insert((listener, bare(address), is_source)) {
                 refused.push(Refused::DuplicateAddress {
                     route: name(),
                     address: address.clone(),
                 });
             }
-            check_route(route, direction, address, &mut refused);
+            check_route(route, fans_out, address, &mut refused);
         }
         match refused.is_empty() {
             true => Ok(()),
@@ -427,43 +420,38 @@ pub(crate) fn bare(address: &str) -> &str {
     address.strip_prefix('/').unwrap_or(address)
 }
 
-fn check_route(route: &Route, direction: Direction, address: &str, refused: &mut Vec<Refused>) {
+/// Checks one end of a route. `fans_out` is `None` for a source.
+fn check_route(route: &Route, fans_out: Option<bool>, address: &str, refused: &mut Vec<Refused>) {
     let mut cannot = |why| {
         refused.push(Refused::Route {
             route: route.id.as_str().into(),
             why,
         });
     };
-    if route.direction != direction || route.pattern.direction() != direction {
-        cannot("the pattern is not supported for this source or destination");
-    }
     if bare(address).is_empty() || address.contains('*') {
         cannot("the address must be a literal name without wildcards");
     }
     let lossless = route.delivery == DeliveryClass::AtLeastOnce;
-    match route.pattern {
-        Pattern::Publish if lossless || route.ack_on != AckOn::Sent => {
-            cannot(
-                "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"",
-            );
-        }
-        Pattern::Reply if route.ack_on != AckOn::Reply => {
+    match fans_out {
+        None => {}
+        Some(_) if route.is_request && route.ack_on != AckOn::Reply => {
             cannot("a request route requires ack_on = \"reply\"");
         }
-        Pattern::Subscribe if lossless => {
+        Some(true) if lossless => {
             cannot(
                 "a weida subscription does not redeliver messages; set delivery = \"at-most-once\"",
             );
         }
-        Pattern::Pull
-            if !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt | AckOn::Accepted) =>
+        Some(false)
+            if !route.is_request
+                && !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt | AckOn::Accepted) =>
         {
             cannot("a client only confirms that it accepted a message; set ack_on = \"accepted\"");
         }
-        _ if lossless && route.ack_on == AckOn::Sent => {
+        Some(_) if lossless && route.ack_on == AckOn::Sent => {
             cannot("at-least-once delivery requires ack_on = \"receipt\" or higher")
         }
-        _ => {}
+        Some(_) => {}
     }
 }
 

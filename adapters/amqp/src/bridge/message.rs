@@ -6,15 +6,17 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
 use weida_bridge::{
-    DropCause, Envelope, Meta, MetaError, MetaNames, Outcome, Refusal, Reply, RouteId, Trace, Via,
+    Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderType, Meta, MetaError, MetaNames,
+    NoAnswer, Outcome, Refusal, Reply, Route, Template, Topic, Trace, Via,
 };
+use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
-use weida_core::{Topic, TraceContext};
 
-use super::names::{ERROR, PEER, VIA, is_forged};
-use super::settle::of_word;
+use super::names::{ERROR, PEER, VIA, is_forged, outcome_of_error};
 use super::text::{TAG, base64url, from_base64url};
-use crate::amqp10::codec::{Message, MessageProperties, Section, Value};
+use crate::amqp10::codec::{
+    Condition, DeliveryState, ErrorBody, Message, MessageProperties, Section, Value,
+};
 
 const MESSAGE_ID: &str = "message-id";
 const CONTENT_ENCODING: &str = "content-encoding";
@@ -32,6 +34,8 @@ pub(super) struct Crossing<'a> {
     pub(super) labels: &'a [(&'static str, &'a str)],
     /// What the route leaves behind.
     pub(super) drop_meta: &'a MetaNames,
+    /// Whether the sender's loop mark is kept. Clients of a listener could forge one.
+    pub(super) trusts_via: bool,
 }
 
 /// What did not cross, to be counted.
@@ -45,27 +49,22 @@ impl Crossing<'_> {
     /// Fills an envelope with everything but its topic.
     ///
     /// # Errors
-    /// The cause that ends the message: more than crosses a route.
+    /// Fails if the headers are too large.
     pub(super) fn fill(
         self,
         message: &Message,
         envelope: &mut Envelope,
-    ) -> Result<LeftOut, DropCause> {
+    ) -> Result<LeftOut, MetaError> {
         let mut left_out = LeftOut::default();
         let (payload, encoded) = body(&message.body, self.text_body);
         envelope.payload = payload;
         let properties = &message.properties;
         envelope.content_type = match encoded {
             true => Some(ENCODED.into()),
-            false => properties.content_type.clone().filter(|it| it.len() <= 256),
+            false => properties.content_type.clone(),
         };
         envelope.expires_at = ends_at(message, envelope.received_at);
         let stays = |name: &str| !self.drop_meta.is_empty() && self.drop_meta.contains(name);
-        let push = |meta: &mut Meta, name: &str, value: &str| match meta.push(name, value) {
-            Ok(()) => Ok(()),
-            Err(_) if self.drop_meta.is_empty() => Err(DropCause::MetaTooLarge),
-            Err(_) => Ok(()),
-        };
         let meta = &mut envelope.meta;
         let header = &message.header;
         for (name, value) in [
@@ -78,16 +77,12 @@ impl Crossing<'_> {
             (GROUP_ID, properties.group_id.as_deref().map(str::to_owned)),
         ] {
             if let Some(value) = value.filter(|_| !stays(name)) {
-                push(meta, name, &value)?;
+                meta.push(name, value)?;
             }
         }
         let typed = |meta: &mut Meta, name: &str, value: &Value| {
-            let (text, letter) = spell(value);
-            push(meta, name, &text)?;
-            match letter {
-                Some(letter) => push(meta, &format!("{TAG}{name}"), letter),
-                None => Ok(()),
-            }
+            let (text, value_type) = spell(value);
+            meta.push_typed(name, text, value_type)
         };
         if properties.message_id != Value::Null && !stays(MESSAGE_ID) {
             typed(meta, MESSAGE_ID, &properties.message_id)?;
@@ -103,7 +98,10 @@ impl Crossing<'_> {
                 continue;
             };
             match (name, value.as_text()) {
-                (VIA, Some(text)) => envelope.via = Via::parse(text).unwrap_or_default(),
+                (VIA, Some(text)) if self.trusts_via => {
+                    envelope.via = Via::parse(text).unwrap_or_default()
+                }
+                (VIA, _) => left_out.reserved += 1,
                 ("traceparent", Some(text)) if TraceContext::parse_traceparent(text).is_ok() => {
                     parent = Some(text.to_owned());
                 }
@@ -214,7 +212,7 @@ pub(super) fn to_outcome(mut answer: Message, max_bytes: usize) -> Outcome {
     // Another gateway says so that it has no answer.
     let word = answer.application_properties.get(ERROR);
     if let Some(word) = word.and_then(Value::as_text) {
-        return of_word(word);
+        return outcome_of_error(word);
     }
     // How it was addressed says nothing to the requester.
     let properties = &mut answer.properties;
@@ -225,11 +223,11 @@ pub(super) fn to_outcome(mut answer: Message, max_bytes: usize) -> Outcome {
         text_body: false,
         labels: &[],
         drop_meta: &nothing,
+        trusts_via: false,
     };
-    let id = RouteId::new("answer");
-    let mut crossed = Envelope::new(id, Topic::default(), Bytes::new(), Instant::now());
+    let mut crossed = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
     // As many of its headers as there is room for.
-    let _: Result<LeftOut, DropCause> = crossing.fill(&answer, &mut crossed);
+    let _: Result<LeftOut, MetaError> = crossing.fill(&answer, &mut crossed);
     if crossed.payload.len() > max_bytes {
         return Outcome::Refused(Refusal::TooLarge);
     }
@@ -242,7 +240,7 @@ pub(super) fn to_outcome(mut answer: Message, max_bytes: usize) -> Outcome {
 }
 
 /// The answer that a requester gets.
-pub(super) fn of_reply(reply: &Reply, correlation: &Value) -> Message {
+fn of_reply(reply: &Reply, correlation: &Value) -> Message {
     let mut message = of_meta(&reply.meta, reply.payload.clone());
     message.properties.content_type = reply.content_type.clone();
     message.properties.correlation_id = correlation.clone();
@@ -253,7 +251,7 @@ pub(super) fn of_reply(reply: &Reply, correlation: &Value) -> Message {
 }
 
 /// The empty answer that says why there is none.
-pub(super) fn of_error(word: &str, correlation: &Value) -> Message {
+fn of_error(word: &str, correlation: &Value) -> Message {
     let mut message = of_meta(&Meta::new(), Bytes::new());
     message.properties.correlation_id = correlation.clone();
     add(&mut message, ERROR, Value::String(word.into()));
@@ -273,86 +271,180 @@ fn of_meta(meta: &Meta, payload: Bytes) -> Message {
         body: vec![Section::Data(payload)],
         ..Message::default()
     };
-    let typed = |name: &str, value: &str| {
-        let tag = meta.get(&format!("{TAG}{name}"));
-        tag.and_then(|letter| read(value, letter))
-            .unwrap_or_else(|| Value::String(value.into()))
-    };
-    for (name, value) in meta.iter() {
+    // Version 0.2 stored and sent each type as a header of its own.
+    let has_tags = meta.iter().any(|(name, _)| name.starts_with(TAG));
+    for (name, value, value_type) in meta.iter_typed() {
+        let typed = || {
+            let tag = has_tags
+                .then(|| meta.get(&format!("{TAG}{name}")))
+                .flatten();
+            let code = tag
+                .and_then(|tag| tag.bytes().next())
+                .unwrap_or_else(|| value_type.code());
+            read(value, code).unwrap_or_else(|| Value::String(value.into()))
+        };
         match name {
             CONTENT_ENCODING => message.properties.content_encoding = Some(value.into()),
-            MESSAGE_ID => message.properties.message_id = typed(name, value),
+            MESSAGE_ID => message.properties.message_id = typed(),
             GROUP_ID => message.properties.group_id = Some(value.into()),
             DURABLE => message.header.durable = value == "1",
             PRIORITY => message.header.priority = value.parse().ok(),
             _ if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) => {}
-            _ => add(&mut message, name, typed(name, value)),
+            _ => add(&mut message, name, typed()),
         }
     }
     message
 }
 
-/// What a requester's message answers to, and how it is told apart. [amqp 7]
-pub(super) fn asks(properties: &MessageProperties) -> Option<(Box<str>, Value)> {
-    let address = properties.reply_to.clone()?;
-    let correlation = match &properties.correlation_id {
-        Value::Null => properties.message_id.clone(),
-        correlation => correlation.clone(),
-    };
-    Some((address, correlation))
+/// Where the reply to a request goes.
+#[derive(Debug)]
+pub(super) struct ReplyTo {
+    pub(super) address: Box<str>,
+    correlation: Value,
 }
 
-/// The text of a value and the letter of its type; text itself has none. Letters that 0-9-1 has too mean the same there.
-fn spell(value: &Value) -> (String, Option<&'static str>) {
+impl ReplyTo {
+    /// Returns `None` if the request has no reply address.
+    pub(super) fn of(request: &MessageProperties) -> Option<Self> {
+        Some(Self {
+            address: request.reply_to.clone()?,
+            correlation: match &request.correlation_id {
+                Value::Null => request.message_id.clone(),
+                correlation => correlation.clone(),
+            },
+        })
+    }
+
+    /// Encodes the reply, or an empty message that says why there is none.
+    pub(super) fn encode(&self, outcome: &Outcome) -> Bytes {
+        encoded(&match outcome {
+            Outcome::Reply(reply) => of_reply(reply, &self.correlation),
+            failed => of_error(NoAnswer::of(failed).as_str(), &self.correlation),
+        })
+    }
+}
+
+pub(super) fn encoded(message: &Message) -> Bytes {
+    let mut encoded = BytesMut::with_capacity(message.body_bytes() + 256);
+    message.encode(&mut encoded);
+    encoded.freeze()
+}
+
+/// Returns whether a message that may have been processed must not be sent again.
+pub(super) fn is_sent_once(route: &Route, envelope: &Envelope) -> bool {
+    route.is_request || route.delivery == DeliveryClass::AtMostOnce || envelope.at_most_once
+}
+
+/// Lifts the limit of 255 bytes that routing keys have and subjects do not.
+pub(super) fn allow_long_subjects(route: &mut Route) {
+    if let Ok(template) = Template::parse(route.topic.as_str(), &route.topic.space().unbounded()) {
+        route.topic = template;
+    }
+}
+
+/// Returns the outcome for the sender of a message that its route has finished with.
+pub(super) fn disposition(ack: &Ack) -> DeliveryState {
+    match ack.action {
+        AckAction::Acknowledge => DeliveryState::Accepted,
+        AckAction::Requeue => DeliveryState::Released,
+        AckAction::Reject => rejected(match &ack.outcome {
+            Outcome::Refused(refusal) => refusal.cause(),
+            Outcome::Dropped(cause) | Outcome::DeadLettered(cause) => *cause,
+            Outcome::Expired => DropCause::Expired,
+            outcome if outcome.reached_nobody() => DropCause::NoSubscriber,
+            _ => DropCause::RefusedByDestination,
+        }),
+    }
+}
+
+/// Returns the `rejected` outcome with the error condition for `cause`.
+pub(super) fn rejected(cause: DropCause) -> DeliveryState {
+    let condition = match cause {
+        DropCause::Unroutable | DropCause::NoSubscriber => Condition::NotFound,
+        DropCause::NotAuthorized => Condition::UnauthorizedAccess,
+        // Not `resource-limit-exceeded`, which tells a sender to try again.
+        DropCause::TooLarge | DropCause::MetaTooLarge => Condition::MessageSizeExceeded,
+        DropCause::StoreFull | DropCause::QueueFull | DropCause::RateLimited => {
+            Condition::ResourceLimitExceeded
+        }
+        DropCause::BadName | DropCause::NameTooLong => Condition::InvalidField,
+        DropCause::BadPayload => Condition::DecodeError,
+        _ => Condition::PreconditionFailed,
+    };
+    DeliveryState::Rejected(Some(ErrorBody::new(condition, cause.as_str())))
+}
+
+/// Describes what a peer did with a message that it did not accept, in the peer's own words.
+pub(super) fn describe(state: Option<&DeliveryState>) -> String {
+    match state {
+        Some(DeliveryState::Rejected(Some(error))) => match &error.description {
+            Some(text) => format!("rejected the message: {}: {text}", error.condition),
+            None => format!("rejected the message: {}", error.condition),
+        },
+        Some(DeliveryState::Rejected(None)) => "rejected the message without an error".to_owned(),
+        Some(DeliveryState::Released) => "released the message".to_owned(),
+        Some(DeliveryState::Modified {
+            delivery_failed,
+            undeliverable_here,
+        }) => format!(
+            "returned the message as modified (delivery-failed: {delivery_failed}, \
+             undeliverable-here: {undeliverable_here})"
+        ),
+        _ => "settled the message without an outcome".to_owned(),
+    }
+}
+
+/// Returns the text and type of a value. Letters that 0-9-1 has too mean the same there.
+fn spell(value: &Value) -> (String, HeaderType) {
     let (text, letter) = match value {
-        Value::String(text) => return (text.to_string(), None),
-        Value::Null => (String::new(), "V"),
-        Value::Boolean(it) => (it.to_string(), "t"),
-        Value::Byte(it) => (it.to_string(), "b"),
-        Value::Ubyte(it) => (it.to_string(), "B"),
-        Value::Short(it) => (it.to_string(), "s"),
-        Value::Ushort(it) => (it.to_string(), "u"),
-        Value::Int(it) => (it.to_string(), "I"),
-        Value::Uint(it) => (it.to_string(), "i"),
-        Value::Long(it) => (it.to_string(), "l"),
-        Value::Ulong(it) => (it.to_string(), "L"),
-        Value::Float(it) => (it.to_string(), "f"),
-        Value::Double(it) => (it.to_string(), "d"),
-        Value::Char(it) => (it.to_string(), "c"),
-        Value::Timestamp(it) => (it.to_string(), "M"),
-        Value::Uuid(it) => (base64url(it), "U"),
-        Value::Binary(it) => (base64url(it), "x"),
-        Value::Symbol(it) => (it.to_string(), "y"),
+        Value::String(text) => return (text.to_string(), HeaderType::TEXT),
+        Value::Null => (String::new(), b'V'),
+        Value::Boolean(it) => (it.to_string(), b't'),
+        Value::Byte(it) => (it.to_string(), b'b'),
+        Value::Ubyte(it) => (it.to_string(), b'B'),
+        Value::Short(it) => (it.to_string(), b's'),
+        Value::Ushort(it) => (it.to_string(), b'u'),
+        Value::Int(it) => (it.to_string(), b'I'),
+        Value::Uint(it) => (it.to_string(), b'i'),
+        Value::Long(it) => (it.to_string(), b'l'),
+        Value::Ulong(it) => (it.to_string(), b'L'),
+        Value::Float(it) => (it.to_string(), b'f'),
+        Value::Double(it) => (it.to_string(), b'd'),
+        Value::Char(it) => (it.to_string(), b'c'),
+        Value::Timestamp(it) => (it.to_string(), b'M'),
+        Value::Uuid(it) => (base64url(it), b'U'),
+        Value::Binary(it) => (base64url(it), b'x'),
+        Value::Symbol(it) => (it.to_string(), b'y'),
         // Kept as they came, and written back by nobody: a client's application properties are simple values.
         Value::Decimal(_)
         | Value::List(_)
         | Value::Map(_)
         | Value::Array(_)
-        | Value::Described(_) => (base64url(&value.to_bytes()), "E"),
+        | Value::Described(_) => (base64url(&value.to_bytes()), b'E'),
     };
-    (text, Some(letter))
+    (text, HeaderType::from_code(letter))
 }
 
-fn read(text: &str, letter: &str) -> Option<Value> {
+fn read(text: &str, letter: u8) -> Option<Value> {
     Some(match letter {
-        "V" => Value::Null,
-        "t" => Value::Boolean(text.parse().ok()?),
-        "b" => Value::Byte(text.parse().ok()?),
-        "B" => Value::Ubyte(text.parse().ok()?),
-        "s" => Value::Short(text.parse().ok()?),
-        "u" => Value::Ushort(text.parse().ok()?),
-        "I" => Value::Int(text.parse().ok()?),
-        "i" => Value::Uint(text.parse().ok()?),
-        "l" => Value::Long(text.parse().ok()?),
-        "L" => Value::Ulong(text.parse().ok()?),
-        "f" => Value::Float(text.parse().ok()?),
-        "d" => Value::Double(text.parse().ok()?),
-        "c" => Value::Char(text.parse().ok()?),
-        "M" => Value::Timestamp(text.parse().ok()?),
-        "T" => Value::Timestamp(text.parse::<i64>().ok()?.checked_mul(1000)?),
-        "U" => Value::Uuid(from_base64url(text)?.try_into().ok()?),
-        "x" | "S" => Value::Binary(from_base64url(text)?.into()),
-        "y" => Value::Symbol(text.into()),
+        b'V' => Value::Null,
+        b't' => Value::Boolean(text.parse().ok()?),
+        b'b' => Value::Byte(text.parse().ok()?),
+        b'B' => Value::Ubyte(text.parse().ok()?),
+        b's' => Value::Short(text.parse().ok()?),
+        b'u' => Value::Ushort(text.parse().ok()?),
+        b'I' => Value::Int(text.parse().ok()?),
+        b'i' => Value::Uint(text.parse().ok()?),
+        b'l' => Value::Long(text.parse().ok()?),
+        b'L' => Value::Ulong(text.parse().ok()?),
+        b'f' => Value::Float(text.parse().ok()?),
+        b'd' => Value::Double(text.parse().ok()?),
+        b'c' => Value::Char(text.parse().ok()?),
+        b'M' => Value::Timestamp(text.parse().ok()?),
+        b'T' => Value::Timestamp(text.parse::<i64>().ok()?.checked_mul(1000)?),
+        b'U' => Value::Uuid(from_base64url(text)?.try_into().ok()?),
+        b'x' | b'S' => Value::Binary(from_base64url(text)?.into()),
+        b'y' => Value::Symbol(text.into()),
         _ => return None,
     })
 }
@@ -364,12 +456,12 @@ mod tests {
     static NOTHING: std::sync::LazyLock<MetaNames> = std::sync::LazyLock::new(MetaNames::default);
 
     fn cross(message: &Message, text_body: bool) -> (Envelope, LeftOut) {
-        let topic = Topic::new("a").unwrap();
-        let mut envelope = Envelope::new(RouteId::new("r"), topic, Bytes::new(), Instant::now());
+        let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
         let crossing = Crossing {
             text_body,
             labels: &[],
             drop_meta: &NOTHING,
+            trusts_via: true,
         };
         let left_out = crossing.fill(message, &mut envelope).unwrap();
         (envelope, left_out)
@@ -401,6 +493,18 @@ mod tests {
         assert_eq!(crossed.meta.get("count"), Some("-5"));
         let back = of_envelope(&crossed, "eu.new", 0, crossed.received_at);
         assert_eq!(back, sent);
+    }
+
+    #[test]
+    fn types_stored_as_separate_headers_are_restored() {
+        let mut meta = Meta::new();
+        meta.push("count", "-5").unwrap();
+        meta.push("amqp.t.count", "I").unwrap();
+        let expected = Value::Map(vec![(Value::String("count".into()), Value::Int(-5))]);
+        assert_eq!(
+            of_meta(&meta, Bytes::new()).application_properties,
+            expected
+        );
     }
 
     /// proton and RabbitMQ send text as a value.

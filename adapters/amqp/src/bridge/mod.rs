@@ -10,29 +10,22 @@
 //! | --- | --- |
 //! | `names` | the AMQP name space, header names of ours |
 //! | `text` | typed values as text and back |
+//! | `intake` | 1.0 deliveries into their route |
 //! | `message` | sections of a 1.0 message to metadata and back |
-//! | `settle` | what an outcome means to a source |
-//! | `patience` | how long an attempt may wait for weida |
-//! | `window` | deliveries of a broker: who waits, who is on the way, what becomes of each |
-//! | `outbound` | messages on their way to a broker: what they are called there, who waits for its word |
 
 mod names;
-mod patience;
-mod settle;
 mod text;
 
 #[cfg(feature = "amqp10-listen")]
 mod clients;
 #[cfg(feature = "amqp10-listen")]
+mod intake;
+#[cfg(feature = "amqp10-listen")]
 mod message;
 #[cfg(feature = "amqp10")]
 mod node;
 #[cfg(feature = "amqp091")]
-mod outbound;
-#[cfg(feature = "amqp091")]
 mod queue;
-#[cfg(feature = "amqp091")]
-mod window;
 
 #[cfg(feature = "amqp10-listen")]
 pub(crate) use clients::{

@@ -1,7 +1,7 @@
 //! How AMQP spells names, and the headers that only gateways write. [amqp 3.1] [gateway 2.4] [gateway 8.3]
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{ReservedNames, Space};
+use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, Space};
 
 /// Routing keys: words at `.`, wildcards `*` and `#`, at most 255 bytes. `*` and `#` may stand in a key as they are.
 ///
@@ -34,6 +34,16 @@ pub(crate) const VIA: &str = "x-weida-via";
 pub(crate) const PEER: &str = "x-weida-peer";
 /// Why a request got no answer.
 pub(crate) const ERROR: &str = "x-weida-error";
+
+/// Converts the value of another gateway's [`ERROR`] header to the outcome of the request.
+pub(crate) fn outcome_of_error(word: &str) -> Outcome {
+    match word {
+        "unknown-endpoint" => Outcome::Dropped(DropCause::NoSubscriber),
+        "too-large" => Outcome::Refused(Refusal::TooLarge),
+        "rejected" => Outcome::Refused(Refusal::Rejected),
+        _ => Outcome::Indeterminate,
+    }
+}
 
 /// Whether a foreign side may not send this name: consumers trust whoever writes it.
 pub(crate) fn is_forged(name: &str) -> bool {

@@ -1,11 +1,11 @@
-//! Typed values of AMQP as text, and back by the tag that travels beside them. [amqp 6]
+//! Converts typed AMQP values to text and back.
 //!
-//! Metadata is text. A header that is text already needs no tag; every other type writes its letter into `amqp.t.<name>`, so
-//! that the same value of the same width comes out where AMQP is spoken again.
+//! A header's value is held as text. Its `HeaderType` code is the letter of its AMQP 0-9-1 field
+//! type, so an AMQP sink can restore the same value with the same width.
 
 use rand::Rng;
 
-/// What stands in front of the name of a header in the name of its tag.
+/// The prefix of the extra entry in which version 0.2 kept a header's type letter.
 pub(crate) const TAG: &str = "amqp.t.";
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -47,14 +47,18 @@ pub(crate) fn from_base64url(text: &str) -> Option<Vec<u8>> {
 
 #[cfg(feature = "amqp091")]
 mod values {
+    use std::borrow::Cow;
+
+    use weida_bridge::HeaderType;
+
     use super::{base64url, from_base64url};
     use crate::amqp091::Value;
 
     /// Values inside each other that are read back.
     const MAX_NESTING: usize = 64;
 
-    /// The text of a value and the letter of its type; text itself has none.
-    pub(crate) fn spell(value: &Value) -> (String, Option<char>) {
+    /// Returns the text form of a value, and its type.
+    pub(crate) fn spell(value: &Value) -> (Cow<'_, str>, HeaderType) {
         let nested = || {
             let mut bytes = Vec::new();
             ciborium::into_writer(value, &mut bytes)
@@ -62,53 +66,54 @@ mod values {
             base64url(&bytes)
         };
         let (text, letter) = match value {
-            Value::Text(text) => return (text.to_string(), None),
-            Value::Void => (String::new(), 'V'),
-            Value::Bool(it) => (it.to_string(), 't'),
-            Value::I8(it) => (it.to_string(), 'b'),
-            Value::U8(it) => (it.to_string(), 'B'),
-            Value::I16(it) => (it.to_string(), 's'),
-            Value::U16(it) => (it.to_string(), 'u'),
-            Value::I32(it) => (it.to_string(), 'I'),
-            Value::U32(it) => (it.to_string(), 'i'),
-            Value::I64(it) => (it.to_string(), 'l'),
-            Value::F32(it) => (it.to_string(), 'f'),
-            Value::F64(it) => (it.to_string(), 'd'),
-            Value::Decimal { scale, mantissa } => (decimal(*scale, *mantissa), 'D'),
-            Value::Octets(it) => (base64url(it), 'S'),
-            Value::Timestamp(it) => (it.to_string(), 'T'),
-            Value::Bytes(it) => (base64url(it), 'x'),
-            Value::Array(_) => (nested(), 'A'),
-            Value::Table(_) => (nested(), 'F'),
+            Value::Text(text) => return (Cow::Borrowed(text), HeaderType::TEXT),
+            Value::Void => (String::new(), b'V'),
+            Value::Bool(it) => (it.to_string(), b't'),
+            Value::I8(it) => (it.to_string(), b'b'),
+            Value::U8(it) => (it.to_string(), b'B'),
+            Value::I16(it) => (it.to_string(), b's'),
+            Value::U16(it) => (it.to_string(), b'u'),
+            Value::I32(it) => (it.to_string(), b'I'),
+            Value::U32(it) => (it.to_string(), b'i'),
+            Value::I64(it) => (it.to_string(), b'l'),
+            Value::F32(it) => (it.to_string(), b'f'),
+            Value::F64(it) => (it.to_string(), b'd'),
+            Value::Decimal { scale, mantissa } => (decimal(*scale, *mantissa), b'D'),
+            Value::Octets(it) => (base64url(it), b'S'),
+            Value::Timestamp(it) => (it.to_string(), b'T'),
+            Value::Bytes(it) => (base64url(it), b'x'),
+            Value::Array(_) => (nested(), b'A'),
+            Value::Table(_) => (nested(), b'F'),
         };
-        (text, Some(letter))
+        (text.into(), HeaderType::from_code(letter))
     }
 
-    /// The value that was spelled so; `None` when text and letter do not fit.
-    pub(crate) fn read(text: &str, letter: &str) -> Option<Value> {
+    /// Reverses [`spell`]. Returns `None` for plain text, and for text that is not of `value_type`.
+    pub(crate) fn read(text: &str, value_type: HeaderType) -> Option<Value> {
+        let letter = value_type.code();
         Some(match letter {
-            "V" => Value::Void,
-            "t" => Value::Bool(text.parse().ok()?),
-            "b" => Value::I8(text.parse().ok()?),
-            "B" => Value::U8(text.parse().ok()?),
-            "s" => Value::I16(text.parse().ok()?),
-            "u" => Value::U16(text.parse().ok()?),
-            "I" => Value::I32(text.parse().ok()?),
-            "i" => Value::U32(text.parse().ok()?),
-            "l" => Value::I64(text.parse().ok()?),
-            "f" => Value::F32(text.parse().ok()?),
-            "d" => Value::F64(text.parse().ok()?),
-            "D" => from_decimal(text)?,
-            "S" => Value::Octets(from_base64url(text)?),
-            "T" => Value::Timestamp(text.parse().ok()?),
-            "x" => Value::Bytes(from_base64url(text)?),
-            "A" | "F" => {
+            b'V' => Value::Void,
+            b't' => Value::Bool(text.parse().ok()?),
+            b'b' => Value::I8(text.parse().ok()?),
+            b'B' => Value::U8(text.parse().ok()?),
+            b's' => Value::I16(text.parse().ok()?),
+            b'u' => Value::U16(text.parse().ok()?),
+            b'I' => Value::I32(text.parse().ok()?),
+            b'i' => Value::U32(text.parse().ok()?),
+            b'l' => Value::I64(text.parse().ok()?),
+            b'f' => Value::F32(text.parse().ok()?),
+            b'd' => Value::F64(text.parse().ok()?),
+            b'D' => from_decimal(text)?,
+            b'S' => Value::Octets(from_base64url(text)?),
+            b'T' => Value::Timestamp(text.parse().ok()?),
+            b'x' => Value::Bytes(from_base64url(text)?),
+            b'A' | b'F' => {
                 let bytes = from_base64url(text)?;
                 let value: Value =
                     ciborium::de::from_reader_with_recursion_limit(&*bytes, MAX_NESTING).ok()?;
                 let fits = match value {
-                    Value::Array(_) => letter == "A",
-                    Value::Table(_) => letter == "F",
+                    Value::Array(_) => letter == b'A',
+                    Value::Table(_) => letter == b'F',
                     _ => false,
                 };
                 return fits.then_some(value);
@@ -175,20 +180,15 @@ mod values {
             /// Whatever a header holds, its text and its letter give it back. [amqp 21 A-15]
             #[test]
             fn amqp_a15_every_value_survives_as_text(value in any_value()) {
-                let (text, letter) = spell(&value);
-                match letter {
-                    None => prop_assert_eq!(Value::Text(text.into()), value),
-                    Some(letter) => {
-                        let back = read(&text, letter.encode_utf8(&mut [0; 4]));
-                        prop_assert_eq!(back, Some(value));
-                    }
-                }
+                let (text, value_type) = spell(&value);
+                let back = read(&text, value_type).unwrap_or_else(|| Value::Text(text.into()));
+                prop_assert_eq!(back, value);
             }
 
             /// A weida peer may write any tag beside any text.
             #[test]
-            fn amqp_17_a_false_tag_is_refused_and_no_fault(text in ".{0,60}", letter in ".{0,2}") {
-                let _: Option<Value> = read(&text, &letter);
+            fn amqp_17_a_false_tag_is_refused_and_no_fault(text in ".{0,60}", code: u8) {
+                let _: Option<Value> = read(&text, HeaderType::from_code(code));
             }
         }
 

@@ -116,7 +116,13 @@ fn amqp_10_a_section_has_256_entries_and_no_more() {
     // One type for all, and then a byte for each.
     let array = |size: usize| several(0xf0, size, &vec![0x50; size + 1]);
     let nested = |size: usize| several(0xd0, 2, &[list(100), list(size - 102)].concat());
-    let of = |value: Vec<u8>| Message::decode(&flow_with_properties(&value));
+    let section = |code: u8, value: Vec<u8>| {
+        Message::decode(&[vec![0x00, 0x53, code], value].concat().into())
+    };
+    let of = |value| section(0x72, value);
+    // Application properties are limited by their size instead.
+    assert!(section(0x74, map(16_384)).is_ok());
+    assert_eq!(section(0x74, map(16_385)), Err(DecodeError::Crowded));
     for made in [&list as &dyn Fn(usize) -> Vec<u8>, &map, &array, &nested] {
         assert!(of(made(256)).is_ok());
         assert_eq!(of(made(257)), Err(DecodeError::Crowded));

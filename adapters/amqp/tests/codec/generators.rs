@@ -162,6 +162,7 @@ pub(crate) fn any_performative() -> impl Strategy<Value = Performative> {
                     max_frame_size,
                     channel_max,
                     idle_timeout_millis,
+                    product: None,
                 })
             }
         ),

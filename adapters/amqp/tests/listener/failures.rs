@@ -10,10 +10,9 @@ use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::Termini;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, Flow, Performative, SaslCode};
 use weida_amqp::amqp10::config::Logins;
-use weida_bridge::body::{Length, Streaming};
-use weida_bridge::{
-    BoxFuture, Fabric, FabricErrorKind, MemoryFabric, MemoryStore, Outcome, Pattern,
-};
+use weida_bridge::body::Length;
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{BoxFuture, Fabric, MemoryFabric, MemoryStore, Outcome, Pattern};
 
 use crate::access::guarded;
 use crate::client::{Client, message, payload};
@@ -39,7 +38,7 @@ async fn amqp_16_cut_listener_releases_or_keeps_what_was_unsettled() {
         let mut silent = Client::connect(world.addr).await;
         silent.attach(durable("l", None)).await.unwrap();
         silent.grant(0, 1).await;
-        let _settled = out.push(envelope("1")).await.unwrap();
+        let settled = out.push(envelope("1"));
         silent.receive().await;
         assert!(silent.is_thrown_out().await);
         let mut next = Client::connect(world.addr).await;
@@ -48,28 +47,18 @@ async fn amqp_16_cut_listener_releases_or_keeps_what_was_unsettled() {
             assert!(next.drain(0, 1).await.is_empty());
             next.detach(0, true).await;
             next.attach(durable("l", None)).await.unwrap();
+            next.grant(0, 1).await;
+            assert_eq!(payload(&next.receive().await.1), b"1");
         }
-        next.grant(0, 1).await;
-        assert_eq!(payload(&next.receive().await.1), b"1");
+        let expected = if keeps {
+            Outcome::Stored
+        } else {
+            Outcome::Indeterminate
+        };
+        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), expected);
         drop(next);
         world.stop().await;
     }
-}
-
-#[tokio::test]
-async fn amqp_16_gone_listener_releases_after_max_hold() {
-    let fabric = MemoryFabric::new();
-    fabric
-        .add_ingress("in", Outcome::Receipt)
-        .fail(FabricErrorKind::Away);
-    let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].max_hold = Duration::from_secs(1);
-    let world = World::start(fabric, config).await;
-    let mut client = Client::connect(world.addr).await;
-    client.sender(0, "in").await.unwrap();
-    let id = client.send(0, &message("a", "1")).await;
-    assert_eq!(client.outcome(id).await, DeliveryState::Released);
-    world.stop().await;
 }
 
 /// Clients attach again what went with a connection, and not what was closed (`docs/decisions/0042-amqp10-engine.md`).
@@ -128,7 +117,12 @@ async fn amqp_16_disk_listener_refuses_new_durable_links_alone() {
 #[tokio::test]
 async fn a_body_whose_reader_has_no_room_is_aborted() {
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 1);
+    let settings = RouteSettings {
+        streaming: Some((0, 1)),
+        ..RouteSettings::default()
+    };
+    fabric.add_route("out", settings);
+    let mut source = fabric.source(&"out".into()).unwrap();
     let mut config = config(&[("out", Pattern::Pull)]);
     config.listeners[0].idle_timeout = IDLE;
     let world = World::start(fabric, config).await;
@@ -146,7 +140,7 @@ async fn a_body_whose_reader_has_no_room_is_aborted() {
     client.receiver(0, "out", 0).await.unwrap();
     client.say(window(3)).await;
     let mut large = envelope("");
-    let streaming = Streaming::new(0, 1, world.fabric.ledger(&large.route).unwrap());
+    let streaming = source.streaming().unwrap().clone();
     let pieces = stream::iter(vec![Ok(Bytes::from_static(&[0; 1000])); 100]);
     let body = streaming
         .place()
@@ -154,15 +148,15 @@ async fn a_body_whose_reader_has_no_room_is_aborted() {
         .body(Length::Exactly(100_000), pieces);
     body.into_envelope(&mut large);
     let begun = Instant::now();
-    let mut settled = out.push(large).await.unwrap();
-    let outcome = loop {
+    source.push(Some(0), large);
+    let mut acks = Vec::new();
+    while acks.is_empty() {
         assert!(begun.elapsed() < PATIENCE);
-        match timeout(IDLE / 20, &mut settled).await {
-            Ok(outcome) => break outcome,
-            Err(_) => client.say(window(3)).await,
+        if timeout(IDLE / 20, source.acks(&mut acks)).await.is_err() {
+            client.say(window(3)).await;
         }
-    };
-    assert_eq!(outcome, Outcome::Indeterminate);
+    }
+    assert_eq!(acks[0].outcome, Outcome::Indeterminate);
     assert!(begun.elapsed() >= IDLE);
     client.say(window(1000)).await;
     let last = client.wait(|it| matches!(it, Performative::Transfer(it) if it.aborted || !it.more));

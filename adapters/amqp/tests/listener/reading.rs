@@ -3,22 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::Closed;
 use weida_amqp::amqp10::codec::{
     Attach, DeliveryState, Expiry, ReceiverSettleMode, Role, Source, Target, Value,
 };
-use weida_bridge::{DropCause, Envelope, MemoryFabric, Outcome, Pattern, Reach, Refusal, RouteId};
-use weida_core::Topic;
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{
+    AckAction, ConnectionState, Envelope, Fabric, MemoryFabric, Outcome, Pattern, Refusal,
+    SourceHandle, Topic, WEIDA,
+};
 use weida_testkit::eventually;
 
 use crate::client::{Client, payload};
 use crate::world::{PATIENCE, World, config};
 
 pub(crate) fn envelope(payload: &str) -> Envelope {
-    let topic = Topic::new("eu.new").unwrap();
+    let topic = Topic::new(&WEIDA, "eu.new");
     let payload = Bytes::copy_from_slice(payload.as_bytes());
-    Envelope::new(RouteId::new("out"), topic, payload, Instant::now())
+    Envelope::new(topic, payload, Instant::now())
 }
 
 /// A weida pusher hears "accepted" when a client said so. [gateway 8]
@@ -27,10 +31,16 @@ async fn a_pulled_message_is_settled_by_its_reader() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let world = World::start(fabric, config(&[("out", Pattern::Pull)])).await;
-    assert!(matches!(world.fabric.reach_of("out"), Some(Reach::Away(_))));
+    assert!(matches!(
+        world.fabric.state_of("out"),
+        Some(ConnectionState::Reconnecting(_))
+    ));
     let mut client = Client::connect(world.addr).await;
     client.receiver(0, "out", 10).await.unwrap();
-    assert_eq!(world.fabric.reach_of("out"), Some(Reach::Here));
+    assert_eq!(
+        world.fabric.state_of("out"),
+        Some(ConnectionState::Connected)
+    );
     for (state, expected) in [
         (DeliveryState::Accepted, Outcome::Accepted),
         (
@@ -38,7 +48,7 @@ async fn a_pulled_message_is_settled_by_its_reader() {
             Outcome::Refused(Refusal::Rejected),
         ),
     ] {
-        let settled = out.push(envelope("1")).await.unwrap();
+        let settled = out.push(envelope("1"));
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), b"1");
         assert_eq!(message.properties.subject.as_deref(), Some("eu.new"));
@@ -46,62 +56,111 @@ async fn a_pulled_message_is_settled_by_its_reader() {
         assert_eq!(timeout(PATIENCE, settled).await.unwrap(), expected);
     }
     drop(client);
-    let away = || matches!(world.fabric.reach_of("out"), Some(Reach::Away(_)));
+    let away = || {
+        matches!(
+            world.fabric.state_of("out"),
+            Some(ConnectionState::Reconnecting(_))
+        )
+    };
     assert!(eventually(away, PATIENCE).await);
     world.stop().await;
 }
 
-/// What one client gives back, or takes with it, another one gets, with the attempt counted. [amqp 5.3]
-#[tokio::test]
-async fn a_message_that_comes_back_goes_to_the_next_client() {
+/// Starts a retrying route to the address `out`, and pushes these payloads.
+async fn start_route(payloads: &[&str], idle_timeout: Duration) -> (World, SourceHandle) {
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let world = World::start(fabric, config(&[("out", Pattern::Pull)])).await;
-    let mut first = Client::connect(world.addr).await;
-    first.receiver(0, "out", 1).await.unwrap();
-    let settled = out.push(envelope("1")).await.unwrap();
-    let (id, message) = first.receive().await;
-    assert_eq!(message.header.delivery_count, 0);
-    let mut second = Client::connect(world.addr).await;
-    second.receiver(0, "out", 1).await.unwrap();
-    first.dispose(id, DeliveryState::Released).await;
-    let (_, message) = second.receive().await;
-    assert_eq!(message.header.delivery_count, 0, "it was not touched");
-    drop(second);
-    first.grant(0, 10).await;
-    let (id, message) = first.receive().await;
-    assert_eq!(
-        message.header.delivery_count, 1,
-        "nobody knows what it did with it"
+    let millisecond = Duration::from_millis(1);
+    let settings = RouteSettings {
+        backoff: (millisecond, millisecond),
+        buffer_bytes: 1 << 30,
+        ..RouteSettings::default()
+    };
+    fabric.add_route("out", settings);
+    fabric.keep_letters();
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for (tag, payload) in (0..).zip(payloads) {
+        source.push(Some(tag), envelope(payload));
+    }
+    source.acks(&mut Vec::new()).now_or_never();
+    let mut config = config(&[("out", Pattern::Pull)]);
+    config.listeners[0].idle_timeout = idle_timeout;
+    (World::start(fabric, config).await, source)
+}
+
+async fn all_delivered(world: &World, source: &mut SourceHandle) {
+    let mut acks = Vec::new();
+    while source.outstanding() > 0 {
+        timeout(PATIENCE, source.acks(&mut acks)).await.unwrap();
+    }
+    assert!(
+        acks.iter().all(|ack| ack.action == AckAction::Acknowledge),
+        "{acks:?}"
     );
-    first.dispose(id, DeliveryState::Accepted).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    assert!(world.fabric.buried().is_empty());
+}
+
+#[tokio::test]
+async fn messages_of_a_dead_receiver_go_to_the_next_one_in_order() {
+    let payloads = ["1", "2", "3", "4", "5", "6", "7", "8"];
+    let (world, mut source) = start_route(&payloads, PATIENCE).await;
+    let mut first = Client::connect(world.addr).await;
+    first.receiver(0, "out", 5).await.unwrap();
+    for _ in 0..5 {
+        assert_eq!(first.receive().await.1.header.delivery_count, 0);
+    }
+    drop(first);
+    assert!(eventually(|| !world.fabric.route("out").is_connected(), PATIENCE).await);
+    let mut second = Client::connect(world.addr).await;
+    second.receiver(0, "out", 100).await.unwrap();
+    for (index, expected) in payloads.iter().enumerate() {
+        let (id, message) = second.receive().await;
+        assert_eq!(payload(&message), expected.as_bytes());
+        assert_eq!(message.header.delivery_count, u32::from(index < 5));
+        second.dispose(id, DeliveryState::Accepted).await;
+    }
+    all_delivered(&world, &mut source).await;
     world.stop().await;
 }
 
-/// What a client gives back again and again has an end, and is in nobody's way until then. [amqp 5.3]
 #[tokio::test]
-async fn a_message_that_nobody_wants_has_an_end() {
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let mut config = config(&[("out", Pattern::Pull)]);
-    config.egress[0].max_attempts = 4;
-    let world = World::start(fabric, config).await;
+async fn releasing_or_detaching_spends_no_attempts() {
+    let (world, mut source) = start_route(&["1"], PATIENCE).await;
     let mut client = Client::connect(world.addr).await;
-    client.receiver(0, "out", 10).await.unwrap();
-    let bad = out.push(envelope("bad")).await.unwrap();
-    let good = out.push(envelope("good")).await.unwrap();
-    for _ in 0..5 {
-        let (id, message) = client.receive().await;
-        let state = match payload(&message) {
-            b"bad" => DeliveryState::Released,
-            _ => DeliveryState::Accepted,
-        };
-        client.dispose(id, state).await;
+    for _ in 0..20 {
+        client.receiver(0, "out", 2).await.unwrap();
+        let (id, _) = client.receive().await;
+        client.dispose(id, DeliveryState::Released).await;
+        client.receive().await;
+        client.detach(0, true).await;
     }
-    assert_eq!(timeout(PATIENCE, good).await.unwrap(), Outcome::Accepted);
-    let ended = timeout(PATIENCE, bad).await.unwrap();
-    assert_eq!(ended, Outcome::Dropped(DropCause::AttemptsExhausted));
+    client.receiver(0, "out", 1).await.unwrap();
+    let (id, _) = client.receive().await;
+    client.dispose(id, DeliveryState::Accepted).await;
+    all_delivered(&world, &mut source).await;
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn receiver_that_settles_nothing_does_not_stall_the_other_links() {
+    let fabric = MemoryFabric::new();
+    let (slow, fast) = (fabric.add_egress("slow", 8), fabric.add_egress("fast", 8));
+    let routes = [("slow", Pattern::Pull), ("fast", Pattern::Pull)];
+    let world = World::start(fabric, config(&routes)).await;
+    let mut client = Client::connect(world.addr).await;
+    client.receiver(0, "slow", 100).await.unwrap();
+    client.receiver(1, "fast", 100).await.unwrap();
+    for _ in 0..8 {
+        drop(slow.push(envelope(&"x".repeat(512 << 10))));
+        client.receive().await;
+    }
+    let mut long = envelope("1");
+    long.topic = Topic::new(&WEIDA, "a".repeat(1000));
+    let settled = fast.push(long);
+    let (id, message) = client.receive().await;
+    assert_eq!(message.properties.subject.unwrap().len(), 1000);
+    client.dispose(id, DeliveryState::Accepted).await;
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    drop(client);
     world.stop().await;
 }
 
@@ -111,17 +170,10 @@ async fn amqp_16_a_client_that_does_not_read_is_given_up() {
     const COUNT: usize = 3;
     // More than the buffers of a connection grow to.
     const BYTES: usize = 16 << 20;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", COUNT);
-    let mut config = config(&[("out", Pattern::Pull)]);
-    config.listeners[0].idle_timeout = Duration::from_secs(2);
-    let world = World::start(fabric, config).await;
+    let large = "x".repeat(BYTES);
+    let (world, mut source) = start_route(&[&*large; COUNT], Duration::from_secs(2)).await;
     let mut stuck = Client::connect_narrow(world.addr).await;
     stuck.receiver(0, "out", 1000).await.unwrap();
-    let mut settled = Vec::new();
-    for _ in 0..COUNT {
-        settled.push(out.push(envelope(&"x".repeat(BYTES))).await.unwrap());
-    }
     let lost = || world.metrics.closed(Closed::Lost).get() == 1;
     assert!(eventually(lost, PATIENCE).await);
     let mut next = Client::connect(world.addr).await;
@@ -130,9 +182,7 @@ async fn amqp_16_a_client_that_does_not_read_is_given_up() {
         let (id, _) = next.receive().await;
         next.dispose(id, DeliveryState::Accepted).await;
     }
-    for settled in settled {
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    }
+    all_delivered(&world, &mut source).await;
     drop(stuck);
     world.stop().await;
 }
@@ -143,13 +193,14 @@ async fn a_subscribed_message_goes_to_every_client() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let world = World::start(fabric, config(&[("out", Pattern::Subscribe)])).await;
+    assert!(out.push(envelope("0")).await.reached_nobody());
     let mut clients = Vec::new();
     for _ in 0..3 {
         let mut client = Client::connect(world.addr).await;
         client.receiver(0, "out", 10).await.unwrap();
         clients.push(client);
     }
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     let copies = Outcome::Fanned {
         copies: 3,
         dropped: 0,
@@ -184,8 +235,11 @@ async fn amqp_4_a_topic_filter_is_applied() {
     client.grant(0, 10).await;
     for topic in ["us.new", "eu.new", "us.old", "eu.old"] {
         let mut message = envelope(topic);
-        message.topic = Topic::new(topic).unwrap();
-        out.push(message).await.unwrap().await;
+        message.topic = Topic::new(&WEIDA, topic);
+        assert_eq!(
+            out.push(message).await.reached_nobody(),
+            topic.starts_with("us")
+        );
     }
     for topic in ["eu.new", "eu.old"] {
         assert_eq!(payload(&client.receive().await.1), topic.as_bytes());
@@ -297,7 +351,7 @@ async fn amqp_s17_35_three_hundred_links_share_one_subscription() {
         }
         clients.push(client);
     }
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     let all = Outcome::Fanned {
         copies: 300,
         dropped: 0,

@@ -75,7 +75,7 @@ async fn amqp_7_a_client_answers_a_weida_requester() {
     client.receiver(0, "price", 10).await.unwrap();
     let until = Instant::now() + PATIENCE;
     for handle in [1, 2] {
-        let asked = out.request(envelope("?"), until).await.unwrap();
+        let asked = out.request(envelope("?"), until);
         let (id, question) = client.receive().await;
         let address = question.properties.reply_to.unwrap();
         assert!(address.len() > 32, "nobody guesses it");
@@ -99,28 +99,22 @@ async fn amqp_7_a_client_answers_a_weida_requester() {
         assert_eq!((&*reply.payload, reply.meta.len()), (&b"4.2"[..], 0));
     }
     assert_eq!(world.metrics.reply_orphan.get(), 2, "the first answer wins");
-    // A request that nobody touched goes to somebody else, a refused one back, and one that may have been served nowhere.
-    for (states, expected) in [
+    // The route may repeat only a request that the receiver did not touch.
+    let failed = DeliveryState::Modified {
+        delivery_failed: true,
+        undeliverable_here: false,
+    };
+    for (state, expected) in [
+        (DeliveryState::Released, Outcome::Unavailable),
         (
-            [DeliveryState::Released, DeliveryState::Rejected(None)],
+            DeliveryState::Rejected(None),
             Outcome::Refused(Refusal::Rejected),
         ),
-        (
-            [
-                DeliveryState::Released,
-                DeliveryState::Modified {
-                    delivery_failed: true,
-                    undeliverable_here: false,
-                },
-            ],
-            Outcome::Indeterminate,
-        ),
+        (failed, Outcome::Indeterminate),
     ] {
-        let asked = out.request(envelope("?"), until).await.unwrap();
-        for state in states {
-            let (id, _) = client.receive().await;
-            client.dispose(id, state).await;
-        }
+        let asked = out.request(envelope("?"), until);
+        let (id, _) = client.receive().await;
+        client.dispose(id, state).await;
         assert_eq!(timeout(PATIENCE, asked).await.unwrap(), expected);
     }
     world.stop().await;

@@ -11,7 +11,7 @@ use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, Expiry, Performative, Role, Source, Target, Value,
 };
 use weida_bridge::memory::EgressProbe;
-use weida_bridge::{DropCause, MemoryFabric, MemoryStore, Outcome, Pattern, Store};
+use weida_bridge::{DropCause, MemoryFabric, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
 
 use crate::client::{Client, payload};
@@ -69,7 +69,7 @@ async fn amqp_b11_a_reader_goes_on_after_a_restart() {
     assert_eq!((source.durable, source.expiry), (2, Expiry::Never));
     client.grant(0, 10).await;
     for number in ["1", "2", "3"] {
-        let settled = out.push(envelope(number)).await.unwrap();
+        let settled = out.push(envelope(number));
         assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), number.as_bytes());
@@ -102,7 +102,7 @@ async fn amqp_b11_a_reader_goes_on_after_a_restart() {
     }
     client.detach(0, false).await;
     client.attach(durable("l", None)).await.unwrap();
-    let settled = out.push(envelope("4")).await.unwrap();
+    let settled = out.push(envelope("4"));
     client.grant(0, 10).await;
     assert_eq!(payload(&client.receive().await.1), b"4", "and no other");
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
@@ -119,7 +119,7 @@ async fn amqp_8_both_maps_are_compared() {
     client.attach(durable("l", None)).await.unwrap();
     let mut settled = Vec::new();
     for payload in ["accepted", "begun", "unseen"] {
-        settled.push(out.push(envelope(payload)).await.unwrap());
+        settled.push(out.push(envelope(payload)));
     }
     let came = client.drain(0, 10).await;
     for settled in settled {
@@ -165,7 +165,7 @@ async fn amqp_8_a_link_that_is_closed_leaves_its_messages() {
     let mut client = Client::connect(world.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     client.receive().await;
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     client.detach(0, true).await;
@@ -188,7 +188,7 @@ async fn amqp_8_a_rejected_message_is_a_dead_letter() {
     let mut client = Client::connect(world.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
-    let settled = out.push(envelope("bad")).await.unwrap();
+    let settled = out.push(envelope("bad"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     let (id, _) = client.receive().await;
     client.dispose(id, DeliveryState::Rejected(None)).await;
@@ -213,7 +213,7 @@ async fn amqp_8_another_configuration_loses_nothing() {
     let mut client = Client::connect(world.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
     drop(client);
@@ -230,7 +230,7 @@ async fn amqp_8_another_configuration_loses_nothing() {
     world.stop().await;
 }
 
-/// What cannot be written down is not taken: its link hears of it, and another client gets it. [amqp 16]
+/// What cannot be written down is not taken: its link is detached, and the route keeps the message. [amqp 16]
 #[tokio::test]
 async fn amqp_16_a_full_store_promises_nothing() {
     let store = Arc::new(MemoryStore::new(1000, 4096));
@@ -239,7 +239,7 @@ async fn amqp_16_a_full_store_promises_nothing() {
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
     let large = "x".repeat(8000);
-    let settled = out.push(envelope(&large)).await.unwrap();
+    let settled = out.push(envelope(&large));
     let gone = client
         .wait(|it| matches!(it, Performative::Detach(_)))
         .await;
@@ -247,12 +247,10 @@ async fn amqp_16_a_full_store_promises_nothing() {
         panic!("no word");
     };
     assert!(detach.error.unwrap().is(Condition::ResourceLimitExceeded));
-    let mut next = Client::connect(world.addr).await;
-    next.receiver(0, "out", 10).await.unwrap();
-    let (id, message) = next.receive().await;
-    assert_eq!(payload(&message), large.as_bytes());
-    next.dispose(id, DeliveryState::Accepted).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    assert_eq!(
+        timeout(PATIENCE, settled).await.unwrap(),
+        Outcome::Unavailable
+    );
     world.stop().await;
 }
 
@@ -264,7 +262,7 @@ async fn amqp_b09_a_link_is_taken_over_by_its_owner_alone() {
     let mut older = Client::connect(world.addr).await;
     older.attach(durable("l", None)).await.unwrap();
     older.grant(0, 10).await;
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     older.receive().await;
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     let mut newer = Client::connect(world.addr).await;
@@ -284,8 +282,8 @@ async fn amqp_b09_a_link_is_taken_over_by_its_owner_alone() {
     one.receiver(0, "out", 1).await.unwrap();
     let mut other = Client::connect(world.addr).await;
     other.receiver(0, "out", 1).await.unwrap();
-    let _first = out.push(envelope("1")).await.unwrap();
-    let _second = out.push(envelope("1")).await.unwrap();
+    let _first = out.push(envelope("1"));
+    let _second = out.push(envelope("1"));
     for client in [&mut one, &mut other] {
         let (id, _) = client.receive().await;
         client.dispose(id, DeliveryState::Accepted).await;
@@ -301,27 +299,30 @@ async fn amqp_4_what_is_undeliverable_here_goes_elsewhere() {
     let world = World::start(fabric, config(&[("out", Pattern::Pull)])).await;
     let mut client = Client::connect(world.addr).await;
     client.receiver(0, "out", 10).await.unwrap();
-    let settled = out.push(envelope("bad")).await.unwrap();
+    let mut other = Client::connect(world.addr).await;
+    other.receiver(0, "out", 0).await.unwrap();
+    let settled = out.push(envelope("bad"));
     let (id, _) = client.receive().await;
     let elsewhere = DeliveryState::Modified {
         delivery_failed: true,
         undeliverable_here: true,
     };
-    client.dispose(id, elsewhere).await;
-    let good = out.push(envelope("good")).await.unwrap();
+    client.dispose(id, elsewhere.clone()).await;
+    let good = out.push(envelope("good"));
     let (id, message) = client.receive().await;
     assert_eq!(payload(&message), b"good");
     client.dispose(id, DeliveryState::Accepted).await;
     assert_eq!(timeout(PATIENCE, good).await.unwrap(), Outcome::Accepted);
-    let mut other = Client::connect(world.addr).await;
-    other.receiver(0, "out", 10).await.unwrap();
+    other.grant(0, 1).await;
     let (id, message) = other.receive().await;
     assert_eq!(
         (payload(&message), message.header.delivery_count),
         (&b"bad"[..], 1)
     );
-    other.dispose(id, DeliveryState::Accepted).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    // Now nobody is left who would take it.
+    other.dispose(id, elsewhere).await;
+    let rejected = Outcome::Refused(Refusal::Rejected);
+    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), rejected);
     world.stop().await;
 }
 
@@ -333,7 +334,7 @@ async fn amqp_8_a_link_can_be_ended_before_it_is_answered() {
     let mut client = Client::connect(world.addr).await;
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 10).await;
-    let settled = out.push(envelope("1")).await.unwrap();
+    let settled = out.push(envelope("1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
     client.detach(0, false).await;
@@ -375,8 +376,8 @@ async fn amqp_8_what_was_given_back_comes_again() {
     let large = "x".repeat(BYTES);
     let feed = async {
         for number in 0..ALL {
-            let next = out.push(envelope(&format!("{number}{large}"))).await;
-            let settled = timeout(PATIENCE, next.unwrap()).await;
+            let next = out.push(envelope(&format!("{number}{large}")));
+            let settled = timeout(PATIENCE, next).await;
             assert_eq!(settled.unwrap(), Outcome::Stored);
         }
     };
@@ -412,14 +413,11 @@ async fn amqp_8_what_is_given_back_counts() {
     client.attach(durable("l", None)).await.unwrap();
     client.grant(0, 1000).await;
     let large = "x".repeat(BYTES);
+    let mut without_credit = Client::connect(world.addr).await;
+    without_credit.receiver(0, "out", 0).await.unwrap();
     let mut taken = 0;
-    // Each is told that somebody else is to have it, and nobody else is there.
-    while let Ok(settled) = timeout(Duration::from_millis(500), async {
-        let settled = out.push(envelope(&large)).await.unwrap();
-        settled.await
-    })
-    .await
-    {
+    // Each message is left for the other client, which takes none.
+    while let Ok(settled) = timeout(Duration::from_millis(500), out.push(envelope(&large))).await {
         assert_eq!(settled, Outcome::Stored);
         let (id, _) = client.receive().await;
         let elsewhere = DeliveryState::Modified {
@@ -433,7 +431,7 @@ async fn amqp_8_what_is_given_back_counts() {
     client.detach(0, true).await;
     client.attach(durable("next", None)).await.unwrap();
     client.grant(0, 1000).await;
-    let settled = out.push(envelope("more")).await.unwrap();
+    let settled = out.push(envelope("more"));
     let more = timeout(Duration::from_millis(200), settled).await;
     assert!(more.is_err(), "{more:?}");
     world.stop().await;

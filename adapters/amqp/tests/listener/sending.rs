@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{
-    Attach, Condition, DeliveryState, Performative, Role, SenderSettleMode, Source, Target,
+    Attach, Condition, DeliveryState, Performative, Role, SenderSettleMode, Source, Target, Value,
 };
-use weida_bridge::{DropCause, FabricErrorKind, MemoryFabric, Outcome, Pattern, Refusal};
+use weida_bridge::{DropCause, MemoryFabric, Outcome, Pattern, Refusal};
 use weida_testkit::eventually;
 
 use crate::client::{Client, message};
@@ -55,11 +55,12 @@ async fn br_19_outcomes_are_told_in_the_words_of_amqp() {
         ),
         (
             Outcome::DeadLettered(DropCause::AttemptsExhausted),
-            Err(Condition::PreconditionFailed),
+            Ok(DeliveryState::Accepted),
         ),
+        (Outcome::Expired, Err(Condition::PreconditionFailed)),
         (
             Outcome::Refused(Refusal::QueueFull),
-            Ok(DeliveryState::Released),
+            Err(Condition::ResourceLimitExceeded),
         ),
         (Outcome::Indeterminate, Ok(DeliveryState::Released)),
         (Outcome::Stored, Ok(DeliveryState::Accepted)),
@@ -77,20 +78,39 @@ async fn br_19_outcomes_are_told_in_the_words_of_amqp() {
     world.stop().await;
 }
 
-/// While weida is away a message waits at us, and its sender hears nothing. [reconciled R8]
 #[tokio::test]
-async fn amqp_16_weida_away_is_waited_for() {
+async fn loop_mark_of_a_client_is_removed() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    for _ in 0..3 {
-        probe.then_fail(FabricErrorKind::Away);
-    }
     let world = World::start(fabric, config(&[("in", Pattern::Push)])).await;
     let mut client = Client::connect(world.addr).await;
     client.sender(0, "in").await.unwrap();
-    let id = client.send(0, &message("a", "1")).await;
-    assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
-    assert_eq!(probe.seen(), 4);
+    let mut sent = message("a", "1");
+    let text = |text: &str| Value::String(text.into());
+    sent.application_properties = Value::Map(vec![(text("x-weida-via"), text("0123456789abcdef"))]);
+    client.send(0, &sent).await;
+    let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
+    assert!(arrived.via.is_empty() && arrived.meta.is_empty());
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn link_with_a_backlog_loses_its_credit_until_its_route_admits_again() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    probe.pause(true);
+    let world = World::start(fabric, config(&[("in", Pattern::Push)])).await;
+    let mut client = Client::connect(world.addr).await;
+    client.sender(0, "in").await.unwrap();
+    let has_credit = |expected: bool| move |frame: &Performative| matches!(frame, Performative::Flow(flow) if flow.link_credit.map(|credit| credit > 0) == Some(expected));
+    client.wait(has_credit(true)).await.unwrap();
+    for _ in 0..2 {
+        client.send(0, &message("a", &"x".repeat(40 << 10))).await;
+    }
+    client.wait(has_credit(false)).await.unwrap();
+    probe.pause(false);
+    client.wait(has_credit(true)).await.unwrap();
+    assert!(eventually(|| probe.seen() == 2, PATIENCE).await);
     world.stop().await;
 }
 
@@ -174,7 +194,7 @@ async fn amqp_16_a_stop_begins_nothing() {
     client.sender(0, "in").await.unwrap();
     client.receiver(1, "out", 1).await.unwrap();
     let envelope = crate::reading::envelope("1");
-    let settled = out.push(envelope).await.unwrap();
+    let settled = out.push(envelope);
     let (unsettled, _) = client.receive().await;
     world.begin_stop();
     let taken_back = |it: &Performative| matches!(it, Performative::Flow(it) if it.handle == Some(0) && it.link_credit == Some(0));

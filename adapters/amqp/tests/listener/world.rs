@@ -12,10 +12,7 @@ use weida_amqp::amqp10::config::{
     AuthMethod, Config, EgressRoute, Grant, IngressRoute, ListenerConfig,
 };
 use weida_amqp::amqp10::{Drained, ListenerMetrics, Listeners};
-use weida_bridge::{
-    AckOn, DeliveryClass, Direction, MemoryFabric, Pattern, RetainPolicy, Route, RouteId, Template,
-    WEIDA,
-};
+use weida_bridge::{AckOn, DeliveryClass, MemoryFabric, Pattern, Route, RouteId, Template};
 
 /// Longest that a step may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -29,28 +26,16 @@ pub(crate) struct World {
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
-    let direction = pattern.direction();
     let (delivery, ack_on) = match pattern {
         Pattern::Publish | Pattern::Subscribe => (DeliveryClass::AtMostOnce, AckOn::Sent),
         Pattern::Request | Pattern::Reply => (DeliveryClass::AtMostOnce, AckOn::Reply),
         _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
-    let space = match direction {
-        Direction::Ingress => &WEIDA,
-        Direction::Egress => &AMQP,
-    };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
         delivery,
         ack_on,
-        topic: Template::identity(space),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::identity(&AMQP))
     }
 }
 
@@ -71,14 +56,15 @@ pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
         ..Config::default()
     };
     for (name, pattern) in routes {
-        match pattern.direction() {
-            Direction::Ingress => {
+        match pattern {
+            Pattern::Publish | Pattern::Push | Pattern::Request => {
                 let made = IngressRoute::new(route(name, *pattern), "amqp", name);
                 config.ingress.push(made);
             }
-            Direction::Egress => {
+            Pattern::Subscribe | Pattern::Pull | Pattern::Reply => {
                 let made = EgressRoute::new(route(name, *pattern), "amqp", name);
-                config.egress.push(made);
+                let fans_out = *pattern == Pattern::Subscribe;
+                config.egress.push(EgressRoute { fans_out, ..made });
             }
         }
     }

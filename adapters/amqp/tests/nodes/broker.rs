@@ -163,6 +163,14 @@ impl Peer {
         }
     }
 
+    /// Waits until the client has withdrawn the link's credit.
+    pub(crate) async fn credit_withdrawn(&mut self, link: LinkId) {
+        while self.machine.credit(link) > 0 {
+            let event = self.event().await;
+            assert!(matches!(event, Event::Credit(_)), "{event:?}");
+        }
+    }
+
     /// The next message of the client.
     pub(crate) async fn delivered(&mut self) -> (LinkId, Delivery, Message) {
         loop {

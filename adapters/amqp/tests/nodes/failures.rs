@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody};
 use weida_amqp::amqp091::Ended;
-use weida_bridge::{FabricErrorKind, MemoryFabric, Outcome, Pattern, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::broker::{Broker, message};
-use crate::world::{PATIENCE, World, sink, source};
-use crate::writing::envelope;
+use crate::world::{PATIENCE, World, envelope, sink, source};
 
 /// An outcome that belongs to the old connection is not told on the new one.
 #[tokio::test]
@@ -51,38 +49,18 @@ async fn amqp_16_cut_node_is_given_up_after_the_idle_timeout() {
     let world = World::start_with(fabric, &broker, vec![], sinks, |it| it.idle_timeout = IDLE);
     let mut silent = broker.accept().await;
     silent.attached().await;
-    let settled = probe.push(envelope("a", "1")).await.unwrap();
-    let mut peer = broker.accept().await;
+    let settled = probe.push(envelope("a", "1"));
+    assert_eq!(
+        timeout(PATIENCE, settled).await.unwrap(),
+        Outcome::Indeterminate
+    );
     assert!(begun.elapsed() >= IDLE);
+    let mut peer = broker.accept().await;
     peer.attached().await;
+    let settled = probe.push(envelope("a", "2"));
     let (link, delivery, _) = peer.delivered().await;
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    drop(peer);
-    world.stop().await;
-}
-
-#[tokio::test]
-async fn amqp_16_gone_node_has_its_message_back_after_max_hold() {
-    let fabric = MemoryFabric::new();
-    fabric
-        .add_ingress("in", Outcome::Receipt)
-        .fail(FabricErrorKind::Away);
-    let broker = Broker::start().await;
-    let max_hold = Duration::from_secs(1);
-    let config = NodeSource {
-        max_hold,
-        max_attempts: 1,
-        ..source(Pattern::Push)
-    };
-    let world = World::start(fabric, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
-    let begun = Instant::now();
-    let id = peer.send(link, &message("a", "1")).await;
-    assert_eq!(peer.outcome(id).await, DeliveryState::Released);
-    assert!(begun.elapsed() >= max_hold);
-    assert_eq!(world.metrics.hold_expired.get(), 1);
     drop(peer);
     world.stop().await;
 }
@@ -100,8 +78,10 @@ async fn amqp_16_deleted_node_breaks_its_route_until_it_is_back() {
         Some(ErrorBody::new(Condition::ResourceDeleted, "by an operator")),
     );
     old.flush().await;
-    let broken = Some(Reach::Broken("the address does not exist on the broker"));
-    assert!(eventually(|| world.fabric.reach_of("in") == broken, PATIENCE).await);
+    let reason =
+        r#"address "orders": the broker detached the link: amqp:resource-deleted: by an operator"#;
+    let failed = Some(ConnectionState::Failed(reason.into()));
+    assert!(eventually(|| world.fabric.state_of("in") == failed, PATIENCE).await);
     assert_eq!(world.metrics.consumer_cancelled.get(), 1);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;

@@ -6,7 +6,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode};
 use weida_amqp::amqp091::{BrokerState, Ended};
-use weida_bridge::{MemoryFabric, Outcome, Pattern, Reach, RouteId};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
 
 use crate::broker::Broker;
@@ -29,11 +29,13 @@ async fn amqp_b02_a_refused_link_is_a_fault_of_its_route_with_a_reason() {
     let error = ErrorBody::new(Condition::NotFound, "no queue 'orders'");
     peer.refuse(link, error).await;
     assert!(eventually(|| says("amqp:not-found: no queue 'orders'"), PATIENCE).await);
-    let reach = world.fabric.reach_of("in");
-    assert_eq!(
-        reach,
-        Some(Reach::Broken("the address does not exist on the broker"))
-    );
+    let failed = || {
+        matches!(
+            world.fabric.state_of("in"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
+    assert!(eventually(failed, PATIENCE).await);
     // The broker is there all the same.
     assert_eq!(world.metrics.status().state, BrokerState::Running);
     // This one says nothing at all. [amqp 20 B-24]
@@ -66,7 +68,12 @@ async fn amqp_20_25_a_stolen_link_stays_stolen() {
     let stolen = ErrorBody::new(Condition::Stolen, "another attach took the link over");
     peer.machine.detach(link, Some(stolen));
     peer.flush().await;
-    let broken = || matches!(world.fabric.reach_of("out"), Some(Reach::Broken(_)));
+    let broken = || {
+        matches!(
+            world.fabric.state_of("out"),
+            Some(ConnectionState::Failed(_))
+        )
+    };
     assert!(eventually(broken, PATIENCE).await);
     let again = timeout(Duration::from_millis(200), broker.raw()).await;
     assert!(again.is_err(), "it came back");
@@ -76,7 +83,7 @@ async fn amqp_20_25_a_stolen_link_stays_stolen() {
         (world.reconnect)();
         let mut peer = broker.accept().await;
         peer.attached().await;
-        let here = || world.fabric.reach_of("out") == Some(Reach::Here);
+        let here = || world.fabric.state_of("out") == Some(ConnectionState::Connected);
         assert!(eventually(here, PATIENCE).await);
         peers.push(peer);
     }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use weida_amqp::amqp10::client::{DeadLetter, NodeSource};
-use weida_amqp::amqp10::codec::{DeliveryState, ReceiverSettleMode, Role, SenderSettleMode};
+use weida_amqp::amqp10::client::NodeSource;
+use weida_amqp::amqp10::codec::{DeliveryState, ReceiverSettleMode, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::state::Event;
+use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::{
-    AckOn, DeliveryClass, DropCause, FabricErrorKind, MemoryFabric, Outcome, Pattern, Reach,
-    Refusal,
+    AckOn, ConnectionState, DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Refusal,
 };
 use weida_testkit::eventually;
 
@@ -49,23 +49,16 @@ async fn amqp_b01_a_message_is_accepted_after_weida_has_it_and_not_before() {
 #[tokio::test]
 async fn reconciled_3_brokers_hear_outcomes_in_the_words_of_amqp() {
     let fabric = MemoryFabric::new();
+    fabric.set_dead_letter(DeadLetterTarget::Source);
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let broker = Broker::start().await;
-    let config = NodeSource {
-        dead_letter: DeadLetter::Broker,
-        ..source(Pattern::Push)
-    };
-    let world = World::start(fabric, &broker, vec![config], vec![]);
+    let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
-    let failed = DeliveryState::Modified {
-        delivery_failed: true,
-        undeliverable_here: false,
-    };
     for (outcome, expected) in [
         (Outcome::Refused(Refusal::Rejected), None),
-        (Outcome::DeadLettered(DropCause::AttemptsExhausted), None),
-        (Outcome::Indeterminate, Some(failed)),
+        (Outcome::Expired, None),
+        (Outcome::Indeterminate, Some(DeliveryState::Released)),
         (Outcome::Stored, Some(DeliveryState::Accepted)),
     ] {
         probe.then(outcome.clone());
@@ -75,40 +68,6 @@ async fn reconciled_3_brokers_hear_outcomes_in_the_words_of_amqp() {
             (state, expected) => assert_eq!(Some(state), expected, "{outcome:?}"),
         }
     }
-    drop(peer);
-    world.stop().await;
-}
-
-/// A message that fails again and again is poison at last, and the others are done meanwhile. [amqp 13]
-#[tokio::test]
-async fn amqp_13_a_message_that_always_fails_is_given_to_the_route_to_keep() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let config = NodeSource {
-        max_attempts: 2,
-        ..source(Pattern::Push)
-    };
-    let world = World::start(fabric, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
-    probe.then(Outcome::Indeterminate);
-    let mut bad = message("a", "bad");
-    let id = peer.send(link, &bad).await;
-    assert!(matches!(
-        peer.outcome(id).await,
-        DeliveryState::Modified { .. }
-    ));
-    // As a broker does that counts.
-    bad.header.delivery_count = 1;
-    bad.header.first_acquirer = false;
-    probe.then(Outcome::Indeterminate);
-    let id = peer.send(link, &bad).await;
-    // The fabric in memory keeps no dead letters, so nobody has it but the broker.
-    assert!(matches!(peer.outcome(id).await, DeliveryState::Rejected(_)));
-    let id = peer.send(link, &message("a", "good")).await;
-    assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
-    assert_eq!(probe.seen(), 3);
     drop(peer);
     world.stop().await;
 }
@@ -138,22 +97,65 @@ async fn amqp_17_what_cannot_be_read_is_kept_as_it_came() {
     world.stop().await;
 }
 
-/// While weida is away a message waits at us, and is no failure. [reconciled R8]
 #[tokio::test]
-async fn amqp_16_weida_away_is_waited_for() {
+async fn paused_route_releases_its_messages_once_and_in_order() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    for _ in 0..3 {
-        probe.then_fail(FabricErrorKind::Away);
-    }
+    probe.hold();
     let broker = Broker::start().await;
     let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
+    let at_sink = peer.send(link, &message("a", "0")).await;
+    assert!(eventually(|| probe.held() == 1, PATIENCE).await);
+    probe.stall();
+    let mut waiting = Vec::new();
+    for payload in ["1", "2", "3"] {
+        waiting.push(peer.send(link, &message("a", payload)).await);
+    }
+    assert!(eventually(|| world.metrics.prefetch_used.get() == 4, PATIENCE).await);
+
+    probe.pause(true);
+    peer.credit_withdrawn(link).await;
+    let early = timeout(Duration::from_millis(100), peer.event()).await;
+    assert!(
+        early.is_err(),
+        "another consumer could overtake the first message: {early:?}"
+    );
+    probe.release_all();
+    assert_eq!(peer.outcome(at_sink).await, DeliveryState::Accepted);
+    for id in waiting {
+        assert_eq!(peer.outcome(id).await, DeliveryState::Released);
+    }
+    assert_eq!(peer.machine.credit(link), 0);
+
+    probe.resume();
+    probe.pause(false);
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
-    assert_eq!(probe.seen(), 4);
-    assert_eq!(world.metrics.nacked.get(), 0);
+    assert_eq!(probe.seen(), 2);
+    drop(peer);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn long_subjects_many_headers_and_loop_marks_of_a_broker_cross() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let broker = Broker::start().await;
+    let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
+    let mut peer = broker.accept().await;
+    let (link, _) = peer.attached().await;
+    let subject = "a.".repeat(300);
+    let mut sent = message(&subject, "1");
+    let text = |text: &str| Value::String(text.into());
+    let mut headers = Vec::from_iter((0..300).map(|n| (text(&format!("h{n}")), Value::Int(n))));
+    headers.push((text("x-weida-via"), text("0123456789abcdef")));
+    sent.application_properties = Value::Map(headers);
+    peer.send(link, &sent).await;
+    let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
+    assert_eq!(arrived.topic.as_str(), subject);
+    assert_eq!((arrived.meta.len(), arrived.via.len()), (300, 1));
     drop(peer);
     world.stop().await;
 }
@@ -241,29 +243,29 @@ async fn amqp_16_a_stop_finishes_what_was_begun() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let broker = Broker::start().await;
-    let config = NodeSource {
-        in_order: true,
-        ..source(Pattern::Push)
-    };
-    let world = World::start(fabric, &broker, vec![config], vec![]);
+    let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
     let begun = peer.send(link, &message("a", "1")).await;
-    let waits = peer.send(link, &message("a", "2")).await;
     assert!(eventually(|| probe.held() == 1, PATIENCE).await);
+    probe.stall();
+    let waits = peer.send(link, &message("a", "2")).await;
     let held = || world.metrics.prefetch_used.get() == 2;
     assert!(eventually(held, PATIENCE).await);
     world.begin_stop();
-    assert_eq!(peer.outcome(waits).await, DeliveryState::Released);
+    peer.credit_withdrawn(link).await;
     probe.release_all();
     assert_eq!(peer.outcome(begun).await, DeliveryState::Accepted);
+    assert_eq!(peer.outcome(waits).await, DeliveryState::Released);
     let fabric = world.fabric.clone();
     let stopped = world.stop();
     let ends = async { while !matches!(peer.event().await, Event::Closed(_)) {} };
     tokio::join!(stopped, ends);
     assert_eq!(
-        fabric.reach_of("in"),
-        Some(Reach::Away("the gateway is shutting down"))
+        fabric.state_of("in"),
+        Some(ConnectionState::Reconnecting(
+            "the gateway is shutting down".into()
+        ))
     );
 }
 

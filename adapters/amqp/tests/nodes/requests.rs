@@ -10,8 +10,7 @@ use weida_amqp::amqp10::state::{Event, LinkId};
 use weida_bridge::{DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Reply};
 
 use crate::broker::{Broker, Peer, message, payload};
-use crate::world::{PATIENCE, World, sink, source};
-use crate::writing::envelope;
+use crate::world::{PATIENCE, World, envelope, sink, source};
 
 /// Who asked gets the answer at its own address, and then the request is settled.
 #[tokio::test]
@@ -81,7 +80,7 @@ async fn amqp_7_a_responder_at_the_broker_is_asked() {
     assert!(asked.role == Role::Receiver && asked.source.unwrap().dynamic);
     peer.attached().await;
     let until = Instant::now() + Duration::from_secs(10);
-    let asked = probe.request(envelope("price", "?"), until).await.unwrap();
+    let asked = probe.request(envelope("price", "?"), until);
     let (link, delivery, question) = peer.delivered().await;
     let address = question.properties.reply_to.as_deref();
     assert_eq!(address, Some("made/for-answers"));
@@ -98,7 +97,7 @@ async fn amqp_7_a_responder_at_the_broker_is_asked() {
     let orphan = || world.metrics.reply_orphan.get() == 1;
     assert!(weida_testkit::eventually(orphan, PATIENCE).await);
     // Nobody reads there: known at once, and not after the whole wait.
-    let asked = probe.request(envelope("price", "?"), until).await.unwrap();
+    let asked = probe.request(envelope("price", "?"), until);
     let (link, delivery, _) = peer.delivered().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let absent = Outcome::Dropped(DropCause::NoSubscriber);
@@ -247,19 +246,17 @@ async fn amqp_9_amqp_n23_answers_that_nobody_takes_hold_up_the_next_requests() {
 #[tokio::test]
 async fn amqp_10_so_many_questions_wait_for_answers_and_no_more() {
     let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 16);
+    let probe = fabric.add_egress("out", 1);
     let broker = Broker::start().await;
-    let mut narrow = sink(Pattern::Reply);
-    narrow.max_pending_replies = 1;
-    let world = World::start(fabric, &broker, vec![], vec![narrow]);
+    let world = World::start(fabric, &broker, vec![], vec![sink(Pattern::Reply)]);
     let mut peer = broker.accept().await;
     peer.attached().await;
     peer.attached().await;
     let until = Instant::now() + PATIENCE;
-    let first = probe.request(envelope("price", "1"), until).await.unwrap();
-    let mut second = probe.request(envelope("price", "2"), until).await.unwrap();
+    let first = probe.request(envelope("price", "1"), until);
+    let second = probe.request(envelope("price", "2"), until);
     let (link, delivery, _) = peer.delivered().await;
-    let early = timeout(Duration::from_millis(200), second.taken()).await;
+    let early = timeout(Duration::from_millis(200), peer.delivered()).await;
     assert!(early.is_err(), "it stays with its route");
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let (link, delivery, _) = peer.delivered().await;

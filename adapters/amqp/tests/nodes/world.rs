@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
 use weida_amqp::amqp091::BrokerMetrics;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, MemoryFabric, Pattern, Reconnect, RetainPolicy, Route,
-    RouteId, Template, WEIDA,
+    AckOn, DeliveryClass, Envelope, MemoryFabric, Pattern, Reconnect, Route, RouteId, Template,
+    Topic, WEIDA,
 };
 
 use crate::broker;
@@ -28,29 +29,22 @@ pub(crate) struct World {
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
-    let direction = pattern.direction();
     let (delivery, ack_on) = match pattern {
         Pattern::Request => (DeliveryClass::AtLeastOnce, AckOn::Reply),
         Pattern::Reply => (DeliveryClass::AtMostOnce, AckOn::Reply),
         _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
-    let space = match direction {
-        Direction::Ingress => &WEIDA,
-        Direction::Egress => &AMQP,
-    };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
         delivery,
         ack_on,
-        topic: Template::identity(space),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::identity(&AMQP))
     }
+}
+
+pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
+    let payload = Bytes::copy_from_slice(payload.as_bytes());
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
 }
 
 /// A route `in` that reads the node `orders`.

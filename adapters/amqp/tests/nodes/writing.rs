@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::client::NodeSink;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
-use weida_bridge::{Envelope, MemoryFabric, Outcome, Pattern, Reach, Refusal, RouteId};
-use weida_core::Topic;
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{
+    AckAction, ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Pattern, Refusal,
+    SourceHandle,
+};
 use weida_testkit::eventually;
 
-use crate::broker::{Broker, payload};
-use crate::world::{PATIENCE, World, sink};
-
-pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
-    let payload = Bytes::copy_from_slice(payload.as_bytes());
-    let topic = Topic::new(topic).unwrap();
-    Envelope::new(RouteId::new("out"), topic, payload, Instant::now())
-}
+use crate::broker::{Broker, Peer, payload};
+use crate::world::{PATIENCE, World, envelope, sink};
 
 /// Completion is the broker's word, and its level is what the operator says of the node. [amqp 21 B-04]
 #[tokio::test]
@@ -39,7 +36,6 @@ async fn amqp_b04_outcomes_of_the_broker_are_told_to_the_sender() {
         let error = ErrorBody::new(condition, "full");
         DeliveryState::Rejected(Some(error))
     };
-    let full = Refusal::LimitExceeded(Some("full".to_owned()));
     for (state, expected) in [
         (DeliveryState::Accepted, Outcome::Stored),
         (
@@ -48,17 +44,19 @@ async fn amqp_b04_outcomes_of_the_broker_are_told_to_the_sender() {
         ),
         (
             rejected(Condition::ResourceLimitExceeded),
-            Outcome::Refused(full),
+            Outcome::Unavailable,
         ),
+        (rejected(Condition::NotFound), Outcome::Unavailable),
+        (DeliveryState::Released, Outcome::Unavailable),
         (
             DeliveryState::Modified {
                 delivery_failed: true,
                 undeliverable_here: true,
             },
-            Outcome::Refused(Refusal::UnknownEndpoint),
+            Outcome::Refused(Refusal::Rejected),
         ),
     ] {
-        let settled = probe.push(envelope("eu.new", "1")).await.unwrap();
+        let settled = probe.push(envelope("eu.new", "1"));
         let (link, delivery, message) = peer.delivered().await;
         assert_eq!(message.properties.subject.as_deref(), Some("eu.new"));
         assert!(message.header.durable && !delivery.settled);
@@ -84,7 +82,7 @@ async fn amqp_4_each_message_may_name_an_address_of_its_own() {
     let mut peer = broker.accept().await;
     let (_, asked) = peer.attached().await;
     assert_eq!(asked.target.unwrap().address(), None);
-    let settled = probe.push(envelope("eu.new", "1")).await.unwrap();
+    let settled = probe.push(envelope("eu.new", "1"));
     let (link, delivery, message) = peer.delivered().await;
     let to = message.properties.to.as_deref();
     assert_eq!(to, Some("/exchanges/events/eu.new"));
@@ -94,35 +92,136 @@ async fn amqp_4_each_message_may_name_an_address_of_its_own() {
     world.stop().await;
 }
 
-/// What the broker gives back goes out again, and no more often than it may. [amqp 5.3]
-#[tokio::test]
-async fn amqp_5_3_what_the_broker_gives_back_is_sent_again() {
+/// Starts a retrying route `out` that keeps dead letters, and pushes `(topic, payload)` pairs.
+fn start_route(broker: &Broker, messages: &[(&str, &str)]) -> (World, SourceHandle) {
     let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 16);
-    let broker = Broker::start().await;
-    let config = NodeSink {
-        max_attempts: 2,
-        ..sink(Pattern::Pull)
+    let millisecond = Duration::from_millis(1);
+    let settings = RouteSettings {
+        backoff: (millisecond, millisecond),
+        ..RouteSettings::default()
     };
-    let world = World::start(fabric, &broker, vec![], vec![config]);
+    fabric.add_route("out", settings);
+    fabric.keep_letters();
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for (tag, (topic, payload)) in (0..).zip(messages) {
+        source.push(Some(tag), envelope(topic, payload));
+    }
+    source.acks(&mut Vec::new()).now_or_never();
+    (
+        World::start(fabric, broker, vec![], vec![sink(Pattern::Pull)]),
+        source,
+    )
+}
+
+async fn all_acknowledged(source: &mut SourceHandle) {
+    let mut acks = Vec::new();
+    while source.outstanding() > 0 {
+        timeout(PATIENCE, source.acks(&mut acks)).await.unwrap();
+    }
+    assert!(
+        acks.iter().all(|ack| ack.action == AckAction::Acknowledge),
+        "{acks:?}"
+    );
+}
+
+async fn accept(peer: &mut Peer, expected: &str) {
+    let (link, delivery, message) = peer.delivered().await;
+    assert_eq!(payload(&message), expected.as_bytes());
+    peer.settle(link, &delivery, DeliveryState::Accepted).await;
+}
+
+#[tokio::test]
+async fn full_queue_spends_no_attempts() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "1")]);
     let mut peer = broker.accept().await;
     peer.attached().await;
-    for (last, expected) in [
-        (DeliveryState::Accepted, Outcome::Accepted),
-        (
-            DeliveryState::Released,
-            Outcome::Refused(Refusal::UnknownEndpoint),
-        ),
-    ] {
-        let settled = probe.push(envelope("a", "1")).await.unwrap();
-        let (link, delivery, first) = peer.delivered().await;
-        peer.settle(link, &delivery, DeliveryState::Released).await;
-        let (link, delivery, second) = peer.delivered().await;
-        assert_eq!(first.properties.message_id, second.properties.message_id);
-        peer.settle(link, &delivery, last).await;
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), expected);
+    let full = ErrorBody::new(Condition::ResourceLimitExceeded, "full");
+    for state in [DeliveryState::Released, DeliveryState::Rejected(Some(full))] {
+        for _ in 0..20 {
+            let (link, delivery, _) = peer.delivered().await;
+            peer.settle(link, &delivery, state.clone()).await;
+        }
     }
-    assert_eq!(world.metrics.unroutable.get(), 3);
+    accept(&mut peer, "1").await;
+    all_acknowledged(&mut source).await;
+    assert!(world.fabric.buried().is_empty());
+    drop(peer);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn rejected_message_is_dead_lettered_with_the_brokers_error() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "bad"), ("a", "good")]);
+    let mut peer = broker.accept().await;
+    peer.attached().await;
+    let (link, delivery, _) = peer.delivered().await;
+    let error = ErrorBody::new(Condition::DecodeError, "not JSON");
+    peer.settle(link, &delivery, DeliveryState::Rejected(Some(error)))
+        .await;
+    accept(&mut peer, "good").await;
+    all_acknowledged(&mut source).await;
+    assert_eq!(world.fabric.buried()[0].0.payload, "bad");
+    let reason = world
+        .fabric
+        .route("out")
+        .status(Instant::now())
+        .reason
+        .unwrap();
+    let expected =
+        r#"address "events": the broker rejected the message: amqp:decode-error: not JSON"#;
+    assert!(reason.contains(expected), "{reason}");
+    drop(peer);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn link_that_ends_over_a_missing_node_makes_no_poison_message() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "1")]);
+    for _ in 0..10 {
+        let mut peer = broker.accept().await;
+        peer.attached().await;
+        let (link, ..) = peer.delivered().await;
+        peer.machine.detach(
+            link,
+            Some(ErrorBody::new(Condition::NotFound, "no exchange")),
+        );
+        peer.flush().await;
+        while peer.next().await.is_some() {}
+    }
+    let mut peer = broker.accept().await;
+    peer.attached().await;
+    accept(&mut peer, "1").await;
+    all_acknowledged(&mut source).await;
+    assert!(world.fabric.buried().is_empty());
+    drop(peer);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn denied_topic_is_dead_lettered_and_ends_only_one_session() {
+    let broker = Broker::start().await;
+    let messages = [("secret", "1"), ("a", "2"), ("secret", "3"), ("a", "4")];
+    let (world, mut source) = start_route(&broker, &messages);
+    let mut first = broker.accept().await;
+    let (link, _) = first.attached().await;
+    first.delivered().await;
+    let words = "write access to topic 'secret' in exchange 'events' in vhost '/' refused";
+    first.machine.detach(
+        link,
+        Some(ErrorBody::new(Condition::UnauthorizedAccess, words)),
+    );
+    first.flush().await;
+    let mut peer = broker.accept().await;
+    peer.attached().await;
+    accept(&mut peer, "2").await;
+    accept(&mut peer, "4").await;
+    source.push(Some(4), envelope("secret", "5"));
+    all_acknowledged(&mut source).await;
+    let causes = world.fabric.buried().into_iter().map(|(_, cause)| cause);
+    assert_eq!(Vec::from_iter(causes), [DropCause::NotAuthorized; 3]);
     drop(peer);
     world.stop().await;
 }
@@ -130,13 +229,10 @@ async fn amqp_5_3_what_the_broker_gives_back_is_sent_again() {
 /// A broker that goes in the middle gets the message again, under its name. [amqp 21 B-03]
 #[tokio::test]
 async fn amqp_b03_a_message_without_outcome_goes_out_again_on_the_next_connection() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 16);
     let broker = Broker::start().await;
-    let world = World::start(fabric, &broker, vec![], vec![sink(Pattern::Pull)]);
+    let (world, mut source) = start_route(&broker, &[("a", "1")]);
     let mut peer = broker.accept().await;
     peer.attached().await;
-    let settled = probe.push(envelope("a", "1")).await.unwrap();
     let (_, _, first) = peer.delivered().await;
     assert_ne!(first.properties.message_id, Value::Null);
     drop(peer);
@@ -146,7 +242,7 @@ async fn amqp_b03_a_message_without_outcome_goes_out_again_on_the_next_connectio
     assert_eq!(payload(&again), b"1");
     assert_eq!(again.properties.message_id, first.properties.message_id);
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    all_acknowledged(&mut source).await;
     assert_eq!(world.metrics.republished.get(), 1);
     assert_eq!(world.metrics.connects.get(), 2);
     drop(peer);
@@ -166,12 +262,18 @@ async fn amqp_9_a_broker_without_credit_for_us_is_waited_for() {
     peer.accept(link, &attach).await;
     peer.machine.stop();
     peer.flush().await;
-    let away = Reach::Away("the broker is not granting link credit");
-    let is_away = || world.fabric.reach_of("out") == Some(away);
+    let away = ConnectionState::Reconnecting(
+        r#"address "events": the broker is not granting link credit"#.into(),
+    );
+    let is_away = || world.fabric.state_of("out").as_ref() == Some(&away);
     assert!(eventually(is_away, PATIENCE).await);
-    let mut settled = probe.push(envelope("a", "1")).await.unwrap();
-    let taken = timeout(Duration::from_millis(100), settled.taken()).await;
-    assert!(taken.is_err(), "it stays in the queue of the route");
+    let settled = probe.push(envelope("a", "1"));
+    assert!(timeout(Duration::from_millis(100), settled).await.is_err());
+    assert_eq!(
+        world.fabric.counters("out").in_flight,
+        0,
+        "it stays in the route"
+    );
     drop(peer);
     world.stop().await;
 }

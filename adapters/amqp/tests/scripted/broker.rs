@@ -1,5 +1,7 @@
 //! A broker that opens and closes by itself, sends no heartbeats, and otherwise does what the test says.
 
+use std::time::Duration;
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -21,15 +23,18 @@ const TUNE_OK: Method = (10, 31);
 const OPEN: Method = (10, 40);
 pub(crate) const CLOSE: Method = (10, 50);
 pub(crate) const BLOCKED: Method = (10, 60);
+pub(crate) const UNBLOCKED: Method = (10, 61);
 const CHANNEL_OPEN: Method = (20, 10);
 pub(crate) const CHANNEL_CLOSE: Method = (20, 40);
 pub(crate) const DECLARE: Method = (50, 10);
 const QOS: Method = (60, 10);
 pub(crate) const CONSUME: Method = (60, 20);
-const CANCEL: Method = (60, 30);
+pub(crate) const CANCEL: Method = (60, 30);
+const PUBLISH: Method = (60, 40);
+const RETURN: Method = (60, 50);
 const DELIVER: Method = (60, 60);
-const ACK: Method = (60, 80);
-const NACK: Method = (60, 120);
+pub(crate) const ACK: Method = (60, 80);
+pub(crate) const NACK: Method = (60, 120);
 pub(crate) const SELECT: Method = (85, 10);
 
 /// Hands over each connection on which a route begins to read or write.
@@ -38,6 +43,7 @@ pub(crate) async fn serve(listener: TcpListener, ready: mpsc::Sender<Peer>) {
     while let Ok((stream, _)) = listener.accept().await {
         let ready = ready.clone();
         connections.spawn(async move {
+            stream.set_nodelay(true).ok()?;
             let mut peer = Peer {
                 stream,
                 channel: 0,
@@ -59,6 +65,13 @@ pub(crate) enum Settled {
     Ack(u8),
     Requeue(u8),
     Reject(u8),
+}
+
+/// A message that the client published.
+pub(crate) struct Message {
+    pub(crate) routing_key: String,
+    header: Vec<u8>,
+    pub(crate) body: String,
 }
 
 /// One connection of the client.
@@ -90,11 +103,12 @@ impl Peer {
 
     /// Ends the connection or the channel.
     pub(crate) async fn close(&mut self, what: Method, code: u16) {
-        self.say(
-            what,
-            &[&code.to_be_bytes()[..], b"\x03why\0\0\0\0"].concat(),
-        )
-        .await;
+        self.close_with(what, code, "why").await;
+    }
+
+    pub(crate) async fn close_with(&mut self, what: Method, code: u16, text: &str) {
+        let fields = [&code.to_be_bytes()[..], &short(text), &[0; 4]].concat();
+        self.say(what, &fields).await;
     }
 
     /// The next frame, answered where every broker would.
@@ -177,11 +191,73 @@ impl Peer {
         }
     }
 
+    /// Waits for one of these methods, and returns which one came.
+    pub(crate) async fn expect(&mut self, wanted: &[Method]) -> Method {
+        let received = timeout(PATIENCE, self.until(wanted)).await.unwrap();
+        received.expect("the connection is open").0
+    }
+
+    /// Returns the next message to exchange `events`, whose body must fit into one frame.
+    pub(crate) async fn message(&mut self) -> Message {
+        let publish = timeout(PATIENCE, self.until(&[PUBLISH])).await.unwrap();
+        let fields = publish.unwrap().1;
+        let key = &fields[2 + short("events").len() + 1..fields.len() - 1];
+        Message {
+            routing_key: String::from_utf8(key.to_vec()).unwrap(),
+            header: self.hear().await.unwrap().1,
+            body: String::from_utf8(self.hear().await.unwrap().1).unwrap(),
+        }
+    }
+
+    /// Returns whether the client sends nothing more for a moment.
+    pub(crate) async fn is_idle(&self) -> bool {
+        timeout(Duration::from_millis(5), self.stream.peek(&mut [0]))
+            .await
+            .is_err()
+    }
+
+    /// Sends a message back as unroutable.
+    pub(crate) async fn give_back(&mut self, message: &Message) {
+        let names = [
+            short("NO_ROUTE"),
+            short("events"),
+            short(&message.routing_key),
+        ];
+        self.say(
+            RETURN,
+            &[&312_u16.to_be_bytes()[..], &names.concat()].concat(),
+        )
+        .await;
+        self.frame(HEADER, &message.header).await;
+        self.frame(BODY, message.body.as_bytes()).await;
+    }
+
+    /// Nacks all messages of the channel up to this one.
+    pub(crate) async fn nack(&mut self, nth: u64) {
+        self.say(NACK, &[&nth.to_be_bytes()[..], &[1]].concat())
+            .await;
+    }
+
+    /// Delivers a message that expires after a millisecond.
+    pub(crate) async fn deliver_expiring(&mut self, tag: u64) {
+        self.say(
+            DELIVER,
+            &[&b"\x01c"[..], &tag.to_be_bytes(), b"\0\0\x01k"].concat(),
+        )
+        .await;
+        let header = [&[0, 60, 0, 0][..], &[0; 8], &[0x01, 0], &short("1")];
+        self.frame(HEADER, &header.concat()).await;
+    }
+
     /// All messages of the channel up to this one.
     pub(crate) async fn confirm(&mut self, nth: u64) {
         self.say(ACK, &[&nth.to_be_bytes()[..], &[1]].concat())
             .await;
     }
+}
+
+fn short(text: &str) -> Vec<u8> {
+    [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }
 
 /// With their length in front.

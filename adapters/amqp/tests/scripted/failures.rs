@@ -4,23 +4,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::{Broker, BrokerState, Ended};
-use weida_bridge::{DropCause, Envelope, Outcome, Refusal, RouteId};
-use weida_core::Topic;
+use weida_bridge::{DropCause, Envelope, Outcome, Refusal};
 use weida_testkit::eventually;
 
-use crate::broker::{BLOCKED, CHANNEL_CLOSE, CLOSE, DECLARE, SELECT, Settled};
-use crate::world::{PATIENCE, World};
-
-/// Time for something to happen that must not.
-const A_WHILE: Duration = Duration::from_millis(200);
+use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, CONSUME, DECLARE, NACK, SELECT, Settled};
+use crate::sink::{expect_acknowledged, push_all};
+use crate::world::{A_WHILE, PATIENCE, World, message};
 
 fn envelope() -> Envelope {
-    Envelope::new(
-        RouteId::new("r"),
-        Topic::new("a").unwrap(),
-        "1".into(),
-        Instant::now(),
-    )
+    message("a", "1")
 }
 
 fn hasty(broker: &mut Broker) {
@@ -40,12 +32,10 @@ async fn amqp_10_tuning_and_prefetch_are_told_to_the_broker() {
 /// As many as were in flight come twice, each under the id that it had.
 #[tokio::test]
 async fn amqp_10_in_flight_amqp_16_killed_publish_repeats_what_was_unconfirmed() {
-    let (mut world, probe) = World::writing(|_| {}).await;
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
     let mut peer = world.peer().await;
-    let (mut settling, mut sent) = (Vec::new(), Vec::new());
-    for _ in 0..257 {
-        settling.push(probe.push(envelope()).await.unwrap());
-    }
+    push_all(&mut source, (0..257).map(|_| envelope()));
+    let mut sent = Vec::new();
     for _ in 0..256 {
         sent.push(peer.published().await);
     }
@@ -59,9 +49,7 @@ async fn amqp_10_in_flight_amqp_16_killed_publish_repeats_what_was_unconfirmed()
     peer.confirm(256).await;
     peer.published().await;
     peer.confirm(257).await;
-    for settled in settling {
-        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    }
+    expect_acknowledged(&mut source).await;
     assert_eq!(world.metrics.republished.get(), 256);
     world.end(peer).await;
 }
@@ -88,15 +76,15 @@ async fn amqp_16_stopped_consume_amqp_17_after_close_amqp_20_07_nothing_old_is_h
 
 #[tokio::test]
 async fn amqp_16_stopped_publish_amqp_20_01_no_message_hangs() {
-    let (mut world, probe) = World::writing(|_| {}).await;
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
     let mut old = world.peer().await;
-    let settled = probe.push(envelope()).await.unwrap();
+    push_all(&mut source, [envelope()]);
     let sent = old.published().await;
     old.close(CLOSE, 320).await;
     let mut peer = world.peer().await;
     assert_eq!(peer.published().await, sent);
     peer.confirm(1).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
+    expect_acknowledged(&mut source).await;
     world.end(peer).await;
 }
 
@@ -112,20 +100,20 @@ async fn amqp_16_cut_consume_amqp_20_04_an_idle_reader_notices_silence() {
 /// Silence, a cut, and silence again. A message whose time ran out meanwhile is not sent again.
 #[tokio::test]
 async fn amqp_16_cut_publish_amqp_20_15_a_writer_comes_back_again_and_again() {
-    let (mut world, probe) = World::writing(hasty).await;
+    let (mut world, mut source) = World::with_sink(hasty).await;
     let mut silent = world.peer().await;
-    let settled = probe.push(envelope()).await.unwrap();
-    let sent = silent.published().await;
     let mut brief = envelope();
     brief.expires_at = Some(Instant::now() + Duration::from_secs(1));
-    let brief = probe.push(brief).await.unwrap();
+    push_all(&mut source, [envelope(), brief]);
+    let sent = silent.published().await;
     drop(world.peer().await);
     let _silent_too = world.peer().await;
     let mut peer = world.peer().await;
     assert_eq!(peer.published().await, sent);
     peer.confirm(1).await;
-    assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
-    assert_eq!(timeout(PATIENCE, brief).await.unwrap().reached(), None);
+    let counters = || world.fabric.counters("r");
+    assert!(eventually(|| counters().delivered == 1, PATIENCE).await);
+    assert_eq!(counters().expired, 1);
     world.end(peer).await;
 }
 
@@ -133,7 +121,7 @@ async fn amqp_16_cut_publish_amqp_20_15_a_writer_comes_back_again_and_again() {
 async fn amqp_16_sigterm_publish_waits_for_confirmations() {
     let (mut world, probe) = World::writing(|_| {}).await;
     let mut peer = world.peer().await;
-    let settled = probe.push(envelope()).await.unwrap();
+    let settled = probe.push(envelope());
     peer.published().await;
     world.stop.cancel();
     assert!(
@@ -146,19 +134,19 @@ async fn amqp_16_sigterm_publish_waits_for_confirmations() {
     world.end(peer).await;
 }
 
-/// An exchange that is gone, and a `user-id` that is not ours, long before `attempt_timeout`. [amqp 20.2] [amqp 21 A-6]
+/// An exchange that is gone, and a `user-id` that is not ours. [amqp 20.2] [amqp 21 A-6]
 #[tokio::test]
 async fn amqp_16_deleted_publish_fails_its_message_at_once() {
     let (mut world, probe) = World::writing(|_| {}).await;
     let mut peer = world.peer().await;
-    for (code, refusal) in [(404, Refusal::UnknownEndpoint), (406, Refusal::Rejected)] {
-        let settled = probe.push(envelope()).await.unwrap();
+    for (code, outcome) in [
+        (404, Outcome::Unavailable),
+        (406, Outcome::Refused(Refusal::Rejected)),
+    ] {
+        let settled = probe.push(envelope());
         peer.published().await;
         peer.close(CHANNEL_CLOSE, code).await;
-        assert_eq!(
-            timeout(PATIENCE, settled).await.unwrap(),
-            Outcome::Refused(refusal)
-        );
+        assert_eq!(timeout(PATIENCE, settled).await.unwrap(), outcome);
         timeout(PATIENCE, peer.until(&[SELECT]))
             .await
             .unwrap()
@@ -173,8 +161,8 @@ async fn amqp_17_metadata_without_a_spelling_ends_its_message_alone() {
     let mut peer = world.peer().await;
     let mut odd = envelope();
     odd.meta.push("x".repeat(256), "1").unwrap();
-    let odd = probe.push(odd).await.unwrap();
-    let good = probe.push(envelope()).await.unwrap();
+    let odd = probe.push(odd);
+    let good = probe.push(envelope());
     peer.published().await;
     peer.confirm(1).await;
     assert_eq!(timeout(PATIENCE, good).await.unwrap(), Outcome::Accepted);
@@ -188,11 +176,18 @@ async fn amqp_20_12_only_what_may_succeed_is_requeued() {
     let mut peer = world.peer().await;
     probe
         .then(Outcome::Refused(Refusal::Rejected))
-        .then(Outcome::Indeterminate);
-    for (tag, said) in (1..).zip([Settled::Reject, Settled::Requeue, Settled::Ack]) {
+        .then(Outcome::Accepted)
+        .then(Outcome::Unavailable);
+    for (tag, said) in (1..).zip([Settled::Reject, Settled::Ack]) {
         peer.deliver(tag, &[]).await;
         assert_eq!(peer.settled().await, said(tag));
     }
+    peer.deliver(3, &[]).await;
+    assert_eq!(
+        peer.expect(&[ACK, NACK, CHANNEL_CLOSE]).await,
+        CHANNEL_CLOSE
+    );
+    peer.expect(&[CONSUME]).await;
     world.end(peer).await;
 }
 
@@ -201,10 +196,10 @@ async fn amqp_20_12_only_what_may_succeed_is_requeued() {
 async fn amqp_15_exclusive_queues_bring_no_answers_across_a_reconnect() {
     let (mut world, probe) = World::asking().await;
     let mut old = world.peer().await;
-    let asked = probe.request(envelope(), Instant::now() + PATIENCE).await;
+    let asked = probe.request(envelope(), Instant::now() + PATIENCE);
     old.published().await;
     drop(old);
-    assert_eq!(asked.unwrap().await, Outcome::Indeterminate);
+    assert_eq!(asked.await, Outcome::Indeterminate);
     let mut peer = world.peer().await;
     let (_, fields) = timeout(PATIENCE, peer.until(&[DECLARE]))
         .await

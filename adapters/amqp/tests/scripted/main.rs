@@ -9,4 +9,6 @@
 mod bad_input;
 mod broker;
 mod failures;
+mod sink;
+mod source;
 mod world;

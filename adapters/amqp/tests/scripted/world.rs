@@ -6,18 +6,20 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::{
     Broker, BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource, ReplyVia,
     Topology,
 };
+use weida_bridge::engine::{DeadLetterTarget, RouteSettings};
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
-    AckOn, DeliveryClass, MemoryFabric, Outcome, Pattern, RetainPolicy, Route, RouteId, Template,
-    WEIDA,
+    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Outcome, Route, RouteId, SinkHandle,
+    SourceHandle, Template, Topic,
 };
+use weida_testkit::eventually;
 
 use crate::broker::{Peer, serve};
 
@@ -32,43 +34,94 @@ pub(crate) struct World {
     tasks: JoinSet<()>,
 }
 
-fn route(pattern: Pattern, topic: Template) -> Route {
+/// Time for something to happen that must not.
+pub(crate) const A_WHILE: Duration = Duration::from_millis(200);
+
+fn route() -> Route {
     Route {
-        id: RouteId::new("r"),
-        direction: pattern.direction(),
-        pattern,
-        delivery: DeliveryClass::AtLeastOnce,
         ack_on: AckOn::Accepted,
-        topic,
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
+        source_syntax: &AMQP,
+        ..Route::new(RouteId::new("r"), Template::identity(&AMQP))
     }
+}
+
+pub(crate) fn message(routing_key: &str, body: &str) -> Envelope {
+    Envelope::new(
+        Topic::new(&AMQP, routing_key),
+        body.to_owned().into(),
+        Instant::now(),
+    )
+}
+
+fn source_config(change: fn(&mut QueueSource)) -> ConnectorConfig {
+    let mut source = QueueSource::new(route(), "b", "orders");
+    source.topology = Topology::Off;
+    change(&mut source);
+    ConnectorConfig {
+        sources: vec![source],
+        ..ConnectorConfig::default()
+    }
+}
+
+fn sink_config() -> ConnectorConfig {
+    let mut sink = ExchangeSink::new(route(), "b", "events");
+    sink.topology = Topology::Off;
+    ConnectorConfig {
+        sinks: vec![sink],
+        ..ConnectorConfig::default()
+    }
+}
+
+/// Returns a fabric with a route that retries and stores dead letters.
+fn real_route() -> MemoryFabric {
+    let fabric = MemoryFabric::new();
+    let settings = RouteSettings {
+        dead_letter: DeadLetterTarget::Store,
+        backoff: (Duration::from_millis(50), Duration::from_millis(100)),
+        ..RouteSettings::default()
+    };
+    fabric.add_route("r", settings);
+    fabric
 }
 
 impl World {
     pub(crate) async fn reading(change: fn(&mut Broker)) -> (Self, IngressProbe) {
-        let (fabric, mut config) = (MemoryFabric::new(), ConnectorConfig::default());
+        let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("r", Outcome::Accepted);
-        let route = route(Pattern::Push, Template::identity(&WEIDA));
-        config.sources.push(QueueSource {
-            topology: Topology::Off,
-            ..QueueSource::new(route, "b", "orders")
-        });
-        (Self::start(fabric, config, change).await, probe)
+        (
+            Self::start(fabric, source_config(|_| {}), change).await,
+            probe,
+        )
     }
 
     pub(crate) async fn writing(change: fn(&mut Broker)) -> (Self, EgressProbe) {
-        let (fabric, mut config) = (MemoryFabric::new(), ConnectorConfig::default());
+        let fabric = MemoryFabric::new();
         let probe = fabric.add_egress("r", 512);
-        let route = route(Pattern::Pull, Template::identity(&AMQP));
-        config.sinks.push(ExchangeSink {
-            topology: Topology::Off,
-            ..ExchangeSink::new(route, "b", "events")
-        });
-        (Self::start(fabric, config, change).await, probe)
+        (Self::start(fabric, sink_config(), change).await, probe)
+    }
+
+    /// Consumes queue `orders` into a real route, and returns that route's sink.
+    pub(crate) async fn with_source(change: fn(&mut QueueSource)) -> (Self, SinkHandle) {
+        let fabric = real_route();
+        let sink = fabric.sink(&"r".into()).unwrap();
+        (
+            Self::start(fabric, source_config(change), |_| {}).await,
+            sink,
+        )
+    }
+
+    /// Publishes a real route to exchange `events`, and returns that route's source.
+    pub(crate) async fn with_sink(change: fn(&mut Broker)) -> (Self, SourceHandle) {
+        let fabric = real_route();
+        let source = fabric.source(&"r".into()).unwrap();
+        (Self::start(fabric, sink_config(), change).await, source)
+    }
+
+    /// Waits until the route's status gives a reason that contains `text`.
+    pub(crate) async fn expect_reason(&self, text: &str) {
+        let status = || self.fabric.route("r").status(Instant::now());
+        let has_text = || status().reason.is_some_and(|reason| reason.contains(text));
+        assert!(eventually(has_text, PATIENCE).await, "{:?}", status());
     }
 
     /// Answers come to a queue of the connection.
@@ -78,7 +131,8 @@ impl World {
         let route = Route {
             delivery: DeliveryClass::AtMostOnce,
             ack_on: AckOn::Reply,
-            ..route(Pattern::Reply, Template::identity(&AMQP))
+            is_request: true,
+            ..route()
         };
         config.sinks.push(ExchangeSink {
             topology: Topology::Off,

@@ -3,10 +3,9 @@
 use tokio_test::stream_mock::StreamMockBuilder;
 
 use super::*;
-use crate::route::RouteId;
 
 fn streaming() -> Streaming {
-    Streaming::new(0, 1, Ledger::new(RouteId::new("r")))
+    Streaming::new(0, 1, Arc::default())
 }
 
 /// Reads a body whose pieces of these sizes each come after a pause.

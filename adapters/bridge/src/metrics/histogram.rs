@@ -24,6 +24,15 @@ const BOUNDS_MICROS: [u64; LATENCY_BUCKETS.len()] = {
     micros
 };
 
+impl Clone for Histogram {
+    fn clone(&self) -> Self {
+        Self {
+            buckets: self.counts().map(AtomicU64::new),
+            sum_nanos: AtomicU64::new(self.sum_nanos.load(Ordering::Relaxed)),
+        }
+    }
+}
+
 impl Histogram {
     /// Adds one observation.
     pub fn record(&self, took: Duration) {
@@ -32,6 +41,15 @@ impl Histogram {
         self.buckets[index].fetch_add(1, Ordering::Relaxed);
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
+    }
+
+    /// Adds `count` equal observations, without atomic operations.
+    pub fn record_many(&mut self, took: Duration, count: u64) {
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let index = BOUNDS_MICROS.partition_point(|bound| *bound < nanos / 1000);
+        *self.buckets[index].get_mut() += count;
+        let sum = self.sum_nanos.get_mut();
+        *sum = sum.wrapping_add(nanos.wrapping_mul(count));
     }
 
     /// Counts per bucket, not cumulated; the last one is above all bounds.

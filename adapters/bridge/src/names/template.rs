@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{NameError, Space};
+use super::{NameError, Space, WEIDA};
 use crate::envelope::Meta;
 
 /// A parsed name template of one destination space.
@@ -119,6 +119,12 @@ impl Template {
         self.parts().any(|part| matches!(part, Part::User))
     }
 
+    /// Returns whether the template reads a header.
+    #[must_use]
+    pub fn uses_headers(&self) -> bool {
+        self.parts().any(|part| matches!(part, Part::Meta(_)))
+    }
+
     /// True when it uses `{tenant}`.
     #[must_use]
     pub fn uses_tenant(&self) -> bool {
@@ -164,8 +170,22 @@ impl Template {
     /// As [`Space::name_to`]; [`NameError::Missing`] for a placeholder this message has nothing for, and
     /// [`NameError::Empty`] when no segment is left.
     pub fn render(&self, captures: &Captures<'_>) -> Result<String, NameError> {
+        self.render_within(&self.space, captures)
+    }
+
+    /// Like [`render`](Self::render), but without the length limit of weida topics, which binds
+    /// only the hop to a plain weida peer.
+    pub(crate) fn render_unbounded(&self, captures: &Captures<'_>) -> Result<String, NameError> {
+        if self.space == WEIDA {
+            self.render_within(&WEIDA.max_bytes(u16::MAX.into()), captures)
+        } else {
+            self.render(captures)
+        }
+    }
+
+    fn render_within(&self, limits: &Space, captures: &Captures<'_>) -> Result<String, NameError> {
         if self.is_identity() {
-            return captures.source.name_to(&self.space, captures.name);
+            return captures.source.name_to(limits, captures.name);
         }
         captures.source.check_name(captures.name)?;
         let mut out = String::with_capacity(self.text.len() + captures.name.len());
@@ -192,7 +212,7 @@ impl Template {
         if segments == 0 {
             return Err(NameError::Empty);
         }
-        self.space.check_result(&out)?;
+        limits.check_result(&out)?;
         Ok(out)
     }
 

@@ -362,11 +362,6 @@ impl Space {
         self.decode(segment, &mut out);
         out
     }
-
-    /// Valid unbounded variant, so that the law is about spelling alone.
-    fn unbounded(&self) -> Self {
-        self.max_bytes(usize::MAX)
-    }
 }
 
 proptest! {

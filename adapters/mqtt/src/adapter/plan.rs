@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Deliveries, Fabric, FabricErrorKind, GatewayId};
+use weida_bridge::{ConnectionState, Fabric, FabricError, GatewayId};
 
 use super::{BoundAddr, Served};
 use crate::auth::{PasswordFile, Passwords};
-use crate::bridge::{Egress, IngressRoutes, Replies, RouteDoor};
+use crate::bridge::{Destination, Egress, IngressRoutes, Replies, RouteSource};
 use crate::config::{
     AuthMethod, Bind, Config, ConfigError, EgressRoute, Grant, ListenerConfig, Reassign, Refused,
     ShareStrategy,
@@ -57,14 +57,14 @@ pub(super) struct Open {
 #[derive(Debug, Default)]
 pub(super) struct Change {
     pub(super) listeners: Vec<Served>,
-    pub(super) egress: Vec<(Egress, Deliveries)>,
+    pub(super) egress: Vec<Egress>,
 }
 
 /// What a configuration becomes at the start.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) sites: Vec<Arc<Site<IngressRoutes>>>,
-    pub(super) egress: Vec<(Egress, Deliveries)>,
+    pub(super) egress: Vec<Egress>,
 }
 
 /// Name and tenant.
@@ -76,6 +76,8 @@ struct Group {
     name: Arc<str>,
     router: Arc<Router>,
     replies: Arc<Replies>,
+    /// The counters of its first listener.
+    metrics: Arc<ListenerMetrics>,
     /// Said by its first listener.
     terms: (ShareStrategy, Reassign),
 }
@@ -182,15 +184,13 @@ impl Core {
                 let listener = listener.name.clone();
                 refused.push(Refused::Fixed { listener, key });
             }
-            let doors = doors(config, listener, before, fabric, refused);
-            let routes = IngressRoutes {
-                doors,
-                replies: Arc::clone(&group.replies),
-                router: Arc::clone(&group.router),
-                metrics: Arc::clone(&metrics),
-                tenant: listener.tenant.clone(),
-                qos0_block: listener.qos0_block,
-            };
+            let routes = IngressRoutes::new(
+                sources(config, listener, fabric, refused),
+                Arc::clone(&group.replies),
+                Arc::clone(&group.router),
+                Arc::clone(&metrics),
+                listener.qos0_block,
+            );
             let same_group = |route: &EgressRoute| {
                 config
                     .listener(&route.listener)
@@ -268,6 +268,7 @@ impl Core {
                     name,
                     router: Arc::new(Router::new(retained, shares)),
                     replies: Arc::new(Replies::new(self.gateway)),
+                    metrics: Arc::clone(metrics),
                     terms: (listener.share_strategy, listener.reassign),
                 }
             });
@@ -278,13 +279,13 @@ impl Core {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The routes toward clients. One whose deliveries somebody has goes on as it is.
+    /// The routes toward clients. One whose sink is taken goes on as it is.
     pub(super) fn egress(
         &self,
         config: &Config,
         fabric: &dyn Fabric,
         refused: &mut Vec<Refused>,
-    ) -> Vec<(Egress, Deliveries)> {
+    ) -> Vec<Egress> {
         let runs = !self.open().is_empty();
         let mut egress = Vec::new();
         for route in &config.egress {
@@ -294,20 +295,15 @@ impl Core {
             let Some(group) = self.groups().get(&key(listener)).cloned() else {
                 continue;
             };
-            match fabric.deliveries(&route.route.id) {
-                Ok(deliveries) => egress.push((
-                    Egress {
-                        route: route.clone(),
-                        router: group.router,
-                        replies: group.replies,
-                        journal: Arc::clone(self.sessions.journal()),
-                        max_message_bytes: listener.max_message_bytes,
-                        retains: listener.retain,
-                        tenant: listener.tenant.clone(),
-                    },
-                    deliveries,
-                )),
-                Err(taken) if runs && taken.kind() == FabricErrorKind::Configuration => {}
+            let destination = Destination {
+                router: group.router,
+                replies: group.replies,
+                journal: Arc::clone(self.sessions.journal()),
+                metrics: group.metrics,
+            };
+            match fabric.sink(&route.route.id) {
+                Ok(sink) => egress.push(Egress::new(route, listener, destination, sink)),
+                Err(FabricError::SinkTaken) if runs => {}
                 Err(source) => {
                     refused.push(Refused::Fabric {
                         route: route.route.id.as_str().into(),
@@ -346,39 +342,28 @@ fn fixed(
     (reassign != listener.reassign).then_some("mqtt.reassign")
 }
 
-fn doors(
+fn sources(
     config: &Config,
     listener: &ListenerConfig,
-    before: Option<&Host<IngressRoutes>>,
     fabric: &dyn Fabric,
     refused: &mut Vec<Refused>,
-) -> Vec<Arc<RouteDoor>> {
-    let mut doors = Vec::new();
-    for route in config
-        .ingress
-        .iter()
-        .filter(|route| route.listener == listener.name)
-    {
-        let id = &route.route.id;
-        let opened = fabric
-            .ingress(id)
-            .and_then(|it| Ok((it, fabric.ledger(id)?)));
-        match opened {
-            Ok((service, ledger)) => {
-                let before = before.and_then(|it| it.intakes.doors.iter().find(|it| it.id() == id));
-                let before = before.map(|it| &**it);
-                let door = RouteDoor::new(route.clone(), service, ledger, before);
-                doors.push(Arc::new(door));
+) -> Vec<RouteSource> {
+    let mut sources = Vec::new();
+    let routes = config.ingress.iter();
+    for route in routes.filter(|route| route.listener == listener.name) {
+        match fabric.source(&route.route.id) {
+            Ok(handle) => {
+                handle.set_state(ConnectionState::Connected);
+                let config = route.clone();
+                sources.push(RouteSource { config, handle });
             }
-            Err(source) => {
-                refused.push(Refused::Fabric {
-                    route: route.route.id.as_str().into(),
-                    source,
-                });
-            }
+            Err(source) => refused.push(Refused::Fabric {
+                route: route.route.id.as_str().into(),
+                source,
+            }),
         }
     }
-    doors
+    sources
 }
 
 fn passwords(

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Deliveries, Fabric};
+use weida_bridge::Fabric;
 
 use super::plan::{Change, Core, Open};
 use super::{BoundAddr, Served};
@@ -39,7 +39,7 @@ pub struct Renewal {
     hosts: Vec<Host<IngressRoutes>>,
     /// Sockets of those whose address is new, by their place.
     opened: Vec<Option<Opened>>,
-    egress: Vec<(Egress, Deliveries)>,
+    egress: Vec<Egress>,
     limits: Limits,
 }
 
@@ -64,7 +64,7 @@ impl Renewer {
     }
 
     /// Checks a configuration, reads its files and binds its new addresses. The `fabric` has its routes; of an egress route that
-    /// goes on as it is the deliveries are taken already.
+    /// goes on as it is the sink is taken already.
     ///
     /// # Errors
     ///

@@ -1,182 +1,185 @@
-//! Requests over an existing broker: its clients ask weida peers, and weida peers ask its clients. [mqtt 11.4] [mqtt 13]
+//! Request/reply over an external broker, in both directions (MQTT 5.0 §4.10).
 //!
 //! ```text
-//! client ──PUBLISH, Response Topic──> broker ──> route "request" ──> weida peer
-//!        <──answer, same Correlation Data────────<── Answers <───────────┘
+//! client --PUBLISH with Response Topic--> broker --> route --> responder
+//!        <--reply with the same Correlation Data-----------------'
 //!
-//! weida peer ──> route "reply" ──PUBLISH, our Response Topic──> broker ──> client
-//!            <────────────────── Replies <──────────answer────────┘
+//! requester --> route --PUBLISH with our Response Topic--> broker --> client
+//!           <------------------------reply------------------------------'
 //! ```
 //!
-//! What may be published at the Response Topic of a client is what the broker allows our login: it alone knows its clients.
+//! The broker's access rules for our login decide which Response Topics a client can use.
 
-use std::collections::VecDeque;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, sleep_until};
-use weida_bridge::fabric::Settle;
-use weida_bridge::{FabricError, GatewayId, Outcome, Reply};
+use tokio::time::Instant;
+use weida_bridge::{Completer, DeliveryId, GatewayId, Outcome};
 
-use super::lanes::Requester;
+use super::headers::to_reply;
 use super::names::VIA;
-use super::replies::{Address, Replies, answer};
-use super::settle::refusal;
-use crate::codec::{Publish, QoS, ReasonCode, TopicName, Utf8Bytes};
-use crate::io::RefusedPublish;
-use crate::metrics::Cause;
+use super::replies::answer;
+use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
 
-/// Stands for all clients of the broker, which does not tell them apart.
-pub(super) const BROKER: u64 = 0;
+pub(super) const NEEDS_MQTT_5: &str =
+    "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
 
-/// The place below which the answers to one connection's requests come. Names that begin with `$` are the broker's own.
-/// [MQTT5 4.7.2]
-fn place(gateway: GatewayId, connection: usize) -> String {
-    format!("weida-reply/{gateway}/{connection}/")
-}
+/// The unguessable last level of the Response Topic of one of our requests.
+pub(super) type RequestToken = u128;
 
-/// Answers on their way to the broker, each with its place among the open requests.
-#[derive(Debug, Default)]
-pub(super) struct Answers(Mutex<VecDeque<(Publish, OwnedSemaphorePermit)>>);
-
-impl Answers {
-    /// The next one; with `window` false only one of QoS 0.
-    pub(super) fn next(&self, window: bool) -> Option<Publish> {
-        let mut line = self.lock();
-        let ready = |publish: &Publish| window || publish.qos == QoS::AtMostOnce;
-        let at = line.iter().position(|(publish, _)| ready(publish))?;
-        line.remove(at).map(|(publish, _)| publish)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Publish, OwnedSemaphorePermit)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Requests over one connection, both ways. They outlive its routes, so that an answer still finds who asked.
-#[derive(Clone)]
-pub(crate) struct Exchanges {
-    pub(super) gateway: GatewayId,
-    /// Below it the answers to our requests come.
-    pub(super) place: Arc<str>,
-    pub(super) answers: Arc<Answers>,
-    pub(super) replies: Arc<Replies>,
-}
-
-impl Exchanges {
-    pub(crate) fn at(gateway: GatewayId, connection: usize) -> Self {
-        let place = place(gateway, connection);
-        Self {
-            gateway,
-            answers: Arc::default(),
-            replies: Arc::new(Replies::below(place.clone())),
-            place: place.into(),
-        }
-    }
-}
-
-/// A client of the broker that waits for an answer.
-pub(crate) struct Asker {
+/// A client of the broker that waits for a reply.
+pub(super) struct Requester {
     topic: TopicName,
     correlation: Option<Bytes>,
     qos: QoS,
-    gateway: GatewayId,
-    answers: Arc<Answers>,
-    pending: OwnedSemaphorePermit,
 }
 
-impl Asker {
-    /// Whoever sent this request, if it can be answered.
-    pub(super) fn new(
-        publish: &Publish,
-        gateway: GatewayId,
-        answers: &Arc<Answers>,
-        pending: &Arc<Semaphore>,
-    ) -> Result<Self, RefusedPublish> {
-        let message = &publish.properties.message;
-        let topic = message.response_topic.as_ref();
-        let topic = topic
-            .filter(|topic| !topic.is_reserved())
-            .ok_or(refusal(ReasonCode::TopicNameInvalid, Cause::BadName))?;
-        let pending = Arc::clone(pending).try_acquire_owned();
-        let pending = pending.map_err(|_| refusal(ReasonCode::QuotaExceeded, Cause::Limit))?;
+impl Requester {
+    /// Returns `None` if the request has no Response Topic that a gateway may publish to.
+    pub(super) fn new(request: &Publish) -> Option<Self> {
+        let message = &request.properties.message;
+        let topic = message.response_topic.as_ref()?;
         let correlation = message.correlation_data.as_deref();
-        Ok(Self {
+        (!topic.is_reserved()).then(|| Self {
             topic: topic.detached(),
             correlation: correlation.map(Bytes::copy_from_slice),
-            qos: publish.qos,
-            gateway,
-            answers: Arc::clone(answers),
-            pending,
+            qos: request.qos,
         })
     }
 }
 
-impl Requester for Asker {
-    fn answer(self, result: &Result<Outcome, FabricError>) {
-        let mut publish = answer(result, self.topic, self.correlation, self.qos);
-        // Another route of ours may read that topic.
+/// A request of ours that waits for a reply from a client of the broker.
+struct PendingRequest {
+    completer: Completer,
+    id: DeliveryId,
+    correlation: [u8; 16],
+    deadline: Instant,
+}
+
+/// The open requests of one broker session. They survive reconnects and reloads.
+///
+/// Each route's `max_pending_replies` bounds its share.
+pub(crate) struct Requests {
+    gateway: GatewayId,
+    /// The start of our Response Topics. Topics that start with `$` belong to the broker.
+    prefix: String,
+    pending: HashMap<RequestToken, PendingRequest>,
+    deadlines: BTreeSet<(Instant, RequestToken)>,
+    /// Replies to clients of the broker that have not been sent.
+    replies: VecDeque<Publish>,
+}
+
+impl Requests {
+    pub(super) fn new(gateway: GatewayId, connection: usize) -> Self {
+        Self {
+            gateway,
+            prefix: format!("weida-reply/{gateway}/{connection}/"),
+            pending: HashMap::new(),
+            deadlines: BTreeSet::new(),
+            replies: VecDeque::new(),
+        }
+    }
+
+    /// Returns the filter that matches our Response Topics.
+    pub(super) fn filter(&self) -> Option<TopicFilter> {
+        TopicFilter::parse(&format!("{}+", self.prefix)).ok()
+    }
+
+    /// Queues the reply to a client of the broker, or the reason why there is none.
+    pub(super) fn reply(&mut self, requester: Requester, outcome: &Outcome) {
+        let mut publish = answer(
+            outcome,
+            requester.topic,
+            requester.correlation,
+            requester.qos,
+        );
+        // A request route that reads the Response Topic ignores a marked reply.
         if let Ok(mark) = Utf8Bytes::parse(&self.gateway.to_string()) {
             let properties = &mut publish.properties.message.user_properties;
             properties.push(&Utf8Bytes::from_static(VIA), &mark);
         }
-        self.answers.lock().push_back((publish, self.pending));
+        self.replies.push_back(publish);
     }
-}
 
-/// A request of a weida peer that a client of the broker may answer.
-pub(super) struct Question {
-    settle: Settle,
-    until: Instant,
-    replies: Arc<Replies>,
-    address: Address,
-    answered: oneshot::Receiver<Reply>,
-    /// The broker says that there will be no answer.
-    failed: oneshot::Receiver<Outcome>,
-}
+    /// Takes the next reply to send. Without room in the send window, only QoS 0 qualifies.
+    pub(super) fn next_reply(&mut self, has_room: bool) -> Option<Publish> {
+        let mut replies = self.replies.iter();
+        let index = replies.position(|reply| has_room || reply.qos == QoS::AtMostOnce)?;
+        self.replies.remove(index)
+    }
 
-pub(super) type Waiting = Pin<Box<dyn Future<Output = ()> + Send>>;
+    pub(super) fn unsent_replies(&self) -> usize {
+        self.replies.len()
+    }
 
-impl Question {
-    /// Opens the answer of `publish`, which becomes a request. Gives whom to tell when the broker does not take it.
+    /// Turns `publish` into a request whose reply completes the delivery `id`.
     pub(super) fn open(
+        &mut self,
         publish: &mut Publish,
-        settle: Settle,
-        until: Instant,
-        replies: &Arc<Replies>,
-    ) -> Option<(Self, oneshot::Sender<Outcome>)> {
-        let opened = replies.open(|address| {
-            let message = &mut publish.properties.message;
-            message.response_topic = Some(address.topic.clone());
-            message.correlation_data = Some(address.correlation.clone());
-            vec![BROKER]
-        });
-        let (address, answered) = opened?;
-        let (fail, failed) = oneshot::channel();
-        let question = Self {
-            settle,
-            until,
-            replies: Arc::clone(replies),
-            address,
-            answered,
-            failed,
+        completer: Completer,
+        id: DeliveryId,
+        deadline: Instant,
+    ) -> RequestToken {
+        let (token, correlation): (RequestToken, [u8; 16]) = rand::random();
+        let message = &mut publish.properties.message;
+        message.response_topic = TopicName::parse(&format!("{}{token:032x}", self.prefix)).ok();
+        message.correlation_data = Some(Bytes::copy_from_slice(&correlation));
+        let request = PendingRequest {
+            completer,
+            id,
+            correlation,
+            deadline,
         };
-        Some((question, fail))
+        self.pending.insert(token, request);
+        self.deadlines.insert((deadline, token));
+        token
     }
 
-    /// Waits for the answer, the broker's no, or the end of the requester's patience.
-    pub(super) async fn settled(self) {
-        let outcome = tokio::select! {
-            biased;
-            Ok(reply) = self.answered => Outcome::Reply(Box::new(reply)),
-            Ok(outcome) = self.failed => outcome,
-            // Whether the request was acted on is unknown to the caller.
-            () = sleep_until(self.until) => Outcome::Indeterminate,
+    /// Stops waiting for a reply. Returns the delivery, unless it has already been completed.
+    pub(super) fn close(&mut self, token: RequestToken) -> Option<(Completer, DeliveryId)> {
+        let request = self.pending.remove(&token)?;
+        self.deadlines.remove(&(request.deadline, token));
+        Some((request.completer, request.id))
+    }
+
+    /// Returns whether `topic` is one of our Response Topics.
+    pub(super) fn is_reply(&self, topic: &TopicName) -> bool {
+        topic.as_str().starts_with(&self.prefix)
+    }
+
+    /// Completes the request that `reply` belongs to. Returns false if none is waiting.
+    pub(super) fn on_reply(&mut self, reply: &Publish) -> bool {
+        let token = reply.topic.as_str().strip_prefix(&self.prefix);
+        let token = token.and_then(|token| RequestToken::from_str_radix(token, 16).ok());
+        let Some((token, request)) = token.and_then(|token| self.pending.get_key_value(&token))
+        else {
+            return false;
         };
-        self.replies.close(&self.address);
-        self.settle.settle(outcome);
+        let message = &reply.properties.message;
+        if message.correlation_data.as_deref() == Some(&request.correlation[..])
+            && let Some((completer, id)) = self.close(*token)
+        {
+            let reply = to_reply(message, reply.payload.clone());
+            completer.complete([(id, Outcome::Reply(Box::new(reply)))]);
+        }
+        true
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Ends the requests whose deadline has passed. A client may have acted on them.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        while let Some(&(deadline, token)) = self.deadlines.first()
+            && deadline <= now
+            && let Some((completer, id)) = self.close(token)
+        {
+            completer.complete([(id, Outcome::Indeterminate)]);
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.replies.is_empty()
     }
 }

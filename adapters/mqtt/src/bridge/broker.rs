@@ -1,206 +1,204 @@
-//! Both ends of the routes to one existing broker, as its connection sees them. [mqtt 13]
+//! The routes of one connection to an external broker.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Context;
 
 use tokio::time::Instant;
-use weida_bridge::{Direction, Fabric, FabricError, FabricErrorKind, Reach, RouteId};
-
-use super::asking::Exchanges;
-use super::sink::{Delivered, NO_REQUESTS, Sink, Sinks};
-use super::source::{Asking, Source, Sources};
-use crate::client::{
-    Broker, BrokerMetrics, BrokerSink, BrokerSource, Ends, QosCap, Standing, Subscriptions, Wanted,
+use weida_bridge::{
+    AckTag, ConnectionState, Fabric, FabricError, GatewayId, Outcome, Reason, RouteId,
 };
-use crate::codec::{Publish, QoS, TopicFilter};
+
+use super::asking::Requests;
+use super::headers::remove_reserved;
+use super::sink::{PendingDelivery, Sink, Sinks};
+use super::source::{Incoming, Routed, Source, Sources};
+use crate::client::{
+    Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, QosCap, Standing, Subscriptions,
+    Wanted, subscription_id,
+};
+use crate::codec::{Publish, QoS, SubscriptionId};
+use crate::config::Refused;
 use crate::state::Granted;
 
-/// The routes on one connection.
-pub(crate) struct BrokerEnds {
-    fabric: Arc<dyn Fabric>,
-    sources: Sources,
-    sinks: Sinks,
-    exchanges: Exchanges,
-    lower_qos: bool,
-    /// What the connection has: the highest QoS, and requests at all.
-    max_qos: QoS,
-    asks: bool,
+/// The routes that are assigned to one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Assignment {
+    pub(crate) sources: Vec<BrokerSource>,
+    pub(crate) sinks: Vec<BrokerSink>,
+    /// The sources that are assigned to the broker's other connections.
+    pub(crate) other_sources: Vec<BrokerSource>,
+    /// On a reload, the routes whose handles remain in use.
+    pub(crate) unchanged: Vec<RouteId>,
 }
 
-/// A route that the fabric does not know as the configuration does.
-#[derive(Debug)]
-pub(crate) struct Unknown {
-    pub(crate) route: RouteId,
-    pub(crate) source: FabricError,
+/// The sources, sinks and open requests of one connection.
+pub(crate) struct BrokerEnds {
+    pub(crate) sources: Sources,
+    pub(crate) sinks: Sinks,
+    pub(crate) requests: Requests,
+    replies_subscription: Option<SubscriptionId>,
+    unchanged: Vec<RouteId>,
+    may_lower_qos: bool,
+    metrics: Arc<BrokerMetrics>,
 }
 
 impl BrokerEnds {
-    /// Takes the services and deliveries of the routes from `routes`, which may not be in force yet; gives the subscriptions that the
-    /// sources need. A sink whose deliveries are taken goes on where it is.
+    /// Takes the routes' handles from `fabric`, and returns the subscriptions that they need.
     pub(crate) fn new(
-        (fabric, routes): (&Arc<dyn Fabric>, &dyn Fabric),
-        broker: &Arc<Broker>,
+        fabric: &dyn Fabric,
+        broker: &Broker,
         metrics: &Arc<BrokerMetrics>,
-        sources: Vec<BrokerSource>,
-        sinks: Vec<BrokerSink>,
-        (exchanges, before): (&Exchanges, &Subscriptions),
-    ) -> Result<(Self, Arc<Subscriptions>), Unknown> {
-        let wanted = sources.iter().map(|source| Wanted {
+        requests: (GatewayId, usize),
+        routes: Assignment,
+    ) -> Result<(Self, Subscriptions), Refused> {
+        let requests = Requests::new(requests.0, requests.1);
+        let awaits_replies = routes.sinks.iter().any(BrokerSink::awaits_replies);
+        let replies = requests.filter().filter(|_| awaits_replies);
+        let wanted = routes.sources.iter().map(|source| Wanted {
             filter: source.filter.clone(),
             qos: QoS::from_bits(source.qos).unwrap_or_default(),
         });
-        let asks = sinks.iter().any(Sink::is_asking);
-        let answers_at = TopicFilter::parse(&format!("{}+", exchanges.place)).ok();
-        let answers_at = answers_at.filter(|_| asks).map(|filter| Wanted {
-            filter,
-            qos: QoS::AtLeastOnce,
-        });
-        let subscriptions = Arc::new(Subscriptions::after(before, wanted.chain(answers_at)));
-        let count = sources.len();
-        let mut doors = Vec::new();
-        for (at, config) in sources.into_iter().enumerate() {
-            let route = config.route.id.clone();
-            let opened = routes
-                .ingress(&route)
-                .and_then(|service| Ok((service, routes.ledger(&route)?)));
-            let (service, ledger) = opened.map_err(|source| Unknown { route, source })?;
-            doors.push(Source::new(
-                config,
-                service,
-                ledger,
-                subscriptions.id_of(at),
-            ));
+        let subscriptions =
+            Subscriptions::new(wanted.chain(replies.clone().map(|filter| Wanted {
+                filter,
+                qos: QoS::AtLeastOnce,
+            })));
+        let refused = |route: &RouteId, source| Refused::Fabric {
+            route: route.as_str().into(),
+            source,
+        };
+        let own = routes.sources.into_iter().map(|config| (config, true));
+        let others = routes.other_sources.into_iter();
+        let mut sources = Vec::new();
+        for (config, subscribes) in own.chain(others.map(|config| (config, false))) {
+            let id = &config.route.id;
+            let handle = fabric.source(id).map_err(|error| refused(id, error))?;
+            sources.push(Source::new(config, handle, subscribes));
         }
-        let (mut outlets, mut stay) = (Vec::new(), Vec::new());
-        for config in sinks {
-            let route = config.route.id.clone();
-            match routes.deliveries(&route) {
-                Ok(deliveries) => outlets.push(Sink::new(config, deliveries, &exchanges.replies)),
-                Err(taken) if taken.kind() == FabricErrorKind::Configuration => stay.push(route),
-                Err(source) => return Err(Unknown { route, source }),
+        let has_sinks = !routes.sinks.is_empty();
+        let mut sinks = Vec::new();
+        for config in routes.sinks {
+            let id = &config.route.id;
+            match fabric.sink(id) {
+                Ok(handle) => sinks.push(Sink::new(config, handle)),
+                Err(FabricError::SinkTaken) if routes.unchanged.contains(id) => {}
+                Err(error) => return Err(refused(id, error)),
             }
         }
         let ends = Self {
-            sources: Sources::new(
-                doors,
-                broker,
-                metrics,
-                Asking {
-                    exchanges: exchanges.clone(),
-                    subscription: subscriptions.id_of(count),
-                },
-            ),
-            sinks: Sinks::new(outlets, stay),
-            exchanges: exchanges.clone(),
-            max_qos: QoS::AtMostOnce,
-            asks: false,
-            lower_qos: broker.qos_cap == QosCap::Lower,
-            fabric: Arc::clone(fabric),
+            sources: Sources::new(sources, broker, replies.as_ref(), has_sinks),
+            sinks: Sinks::new(sinks),
+            requests,
+            replies_subscription: replies.as_ref().map(subscription_id),
+            unchanged: routes.unchanged,
+            may_lower_qos: broker.qos_cap == QosCap::Lower,
+            metrics: Arc::clone(metrics),
         };
         Ok((ends, subscriptions))
     }
 
-    /// A route whose deliveries somebody else has.
-    pub(crate) fn missing(&self) -> Option<&RouteId> {
-        self.sinks.missing()
-    }
-
-    pub(crate) const fn exchanges(&self) -> &Exchanges {
-        &self.exchanges
-    }
-
-    /// Tells the operator how the end of a sink is; one that only finishes what it has says nothing of its route any more.
-    fn tell(fabric: &dyn Fabric, sink: &Sink, reach: Reach) {
-        if !sink.is_retired() {
-            fabric.reach(sink.route(), Direction::Egress, reach);
-        }
-    }
-}
-
-impl Ends for BrokerEnds {
-    type Inbound = Sources;
-    type Owed = Delivered;
-
-    fn inbound(&mut self) -> &mut Sources {
-        &mut self.sources
-    }
-
-    fn lose(&mut self, publish: &Publish, payload_bytes: usize) -> bool {
-        self.sources.lose(publish, payload_bytes)
-    }
-
-    fn withdraw(&mut self, serials: &[u64]) {
-        self.sources.withdraw(serials);
-    }
-
-    fn opened(&mut self, granted: &Granted) {
-        self.max_qos = granted.max_qos;
-        self.asks = granted.version.is_v5();
-        for sink in self.sinks.iter_mut() {
-            let reach = sink.opened(granted, self.lower_qos);
-            Self::tell(&*self.fabric, sink, reach);
-        }
-    }
-
-    fn closed(&mut self, reason: &'static str, broken: bool) {
-        let reach = match broken {
-            true => Reach::Broken(reason),
-            false => Reach::Away(reason),
-        };
-        for route in self.sources.routes() {
-            self.fabric.reach(route, Direction::Ingress, reach);
-        }
-        for sink in self.sinks.iter_mut() {
-            sink.close();
-            Self::tell(&*self.fabric, sink, reach);
-        }
-    }
-
-    fn renew(&mut self, next: Self) {
-        self.sources.renew(next.sources);
+    /// Switches to another configuration, between two connections.
+    pub(crate) fn renew(&mut self, next: Self) {
+        self.sources.renew(next.sources, &next.unchanged);
         self.sinks.renew(next.sinks);
-        self.lower_qos = next.lower_qos;
+        self.replies_subscription = next.replies_subscription;
+        self.may_lower_qos = next.may_lower_qos;
     }
 
-    fn subscribed(&mut self, source: usize, standing: Standing) {
-        let asks = self.sources.asks(source);
-        let reach = match standing {
-            Standing::Granted if asks && !self.asks => Reach::Broken(NO_REQUESTS),
-            Standing::Asked => {
-                Reach::Away("waiting for the broker to acknowledge the subscription")
-            }
-            Standing::Granted => Reach::Here,
-            Standing::Refused(why) => Reach::Broken(why),
+    /// Prepares for a new connection.
+    pub(crate) fn opened(&mut self, granted: &Granted) {
+        self.sources.opened(granted.session_present);
+        let has_requests = !self.requests.is_idle();
+        self.sinks.opened(granted, self.may_lower_qos, has_requests);
+    }
+
+    /// Reports to all routes why there is no connection.
+    pub(crate) fn closed(&mut self, state: &ConnectionState) {
+        self.sources.set_state(state);
+        self.sinks.closed(state);
+    }
+
+    /// Reports the result of a subscription. The one for replies follows those of the sources.
+    pub(crate) fn subscribed(&mut self, index: usize, standing: Standing, granted: &Granted) {
+        if self
+            .sources
+            .subscribed(index, standing, granted.version.is_v5())
+        {
+            return;
+        }
+        let refusal = match standing {
+            Standing::Refused(why) => Some(why),
+            Standing::Granted | Standing::Asked => None,
         };
-        match self.sources.routes().nth(source) {
-            Some(route) => self.fabric.reach(route, Direction::Ingress, reach),
-            // Where the answers to requests come: nobody could hear them.
-            None if matches!(standing, Standing::Refused(_)) => {
-                for sink in self.sinks.iter_mut().filter(|sink| sink.asks()) {
-                    sink.close();
-                    Self::tell(&*self.fabric, sink, reach);
-                }
-            }
-            None => {}
+        self.sinks
+            .replies_subscribed(refusal, granted, self.may_lower_qos);
+    }
+
+    /// Removes the user properties that only a gateway may set.
+    pub(crate) fn sanitize(&self, publish: &mut Publish) {
+        if let Some(message) = publish.properties.message.present() {
+            let removed = remove_reserved(&mut message.user_properties);
+            self.metrics.reserved_meta_removed.add(removed);
         }
     }
 
-    fn poll_next(
+    /// Hands a message to its routes, or to the request that it replies to.
+    pub(crate) fn offer(&mut self, incoming: &Incoming<'_>) -> Routed {
+        let publish = incoming.publish;
+        if !self.requests.is_reply(&publish.topic) {
+            return self.sources.offer(incoming, self.requests.unsent_replies());
+        }
+        let ids = publish.properties.subscription_ids.as_slice();
+        let is_for_route = !ids.is_empty()
+            && self
+                .replies_subscription
+                .is_some_and(|id| !ids.contains(&id));
+        if !is_for_route && incoming.skipped_bytes.is_none() && !self.requests.on_reply(publish) {
+            self.metrics.late_reply.add(1);
+        }
+        Disposition::Accepted.into()
+    }
+
+    /// Hands the sources' backlogs to the routes and reports their results to `settle`. Returns
+    /// whether anything changed.
+    pub(crate) fn poll_sources(
         &mut self,
         cx: &mut Context<'_>,
-        window: bool,
         now: Instant,
-    ) -> Poll<(Publish, Delivered)> {
-        if let Some(mut answer) = self.exchanges.answers.next(window) {
-            answer.qos = answer.qos.min(self.max_qos);
-            return Poll::Ready((answer, Delivered::answer()));
-        }
-        self.sinks.poll_next(cx, window, now)
+        settle: impl FnMut(AckTag, Disposition),
+    ) -> bool {
+        self.sources.poll(cx, now, &mut self.requests, settle)
     }
 
-    fn stop(&mut self) {
-        for sink in self.sinks.iter_mut() {
-            sink.stop();
+    /// Returns the next message for the broker. A reply to one of its clients has no delivery.
+    pub(crate) fn next(
+        &mut self,
+        cx: &Context<'_>,
+        room: usize,
+        max_qos: QoS,
+        now: Instant,
+    ) -> Option<(Publish, Option<PendingDelivery>)> {
+        if let Some(mut reply) = self.requests.next_reply(room > 0) {
+            reply.qos = reply.qos.min(max_qos);
+            return Some((reply, None));
         }
+        let (publish, pending) = self.sinks.next(cx, room, &mut self.requests, now)?;
+        Some((publish, Some(pending)))
+    }
+
+    /// Records the outcome of a delivery. See [`Sinks::complete`].
+    pub(crate) fn complete(
+        &mut self,
+        pending: &PendingDelivery,
+        outcome: Outcome,
+        reason: Option<Reason>,
+    ) {
+        self.sinks
+            .complete(pending, outcome, reason, &mut self.requests);
+    }
+
+    /// Returns whether no message or request is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.sources.is_idle() && self.sinks.is_idle() && self.requests.is_idle()
     }
 }

@@ -1,428 +1,475 @@
-//! Deliveries of one route to the sessions of a listener group. [mqtt 11.1] [mqtt 11.4]
+//! The sink of a route that ends at a listener.
 //!
-//! A delivery enters the same router as a publish of the principal `route:NAME`, and is settled
-//! last: when it is in the queues (`sent`), when every QoS 1 session acknowledged it (`receipt`),
-//! when its copies are on the disk (`accepted`, `stored`),
-//! or when the answer came (reply routes).
+//! A message is published to the listener group like that of a client. It completes when no
+//! responsive subscriber delays it any more and its copies are in the session store;
+//! [`Copies::outcome`] gives the result. If only a stalled subscriber has the message and there are
+//! other subscribers, the message is turned back as unavailable so that it does not occupy the
+//! route. The stalled subscriber keeps its copy and gets no second one.
 
+mod copies;
+
+use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, timeout_at};
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
-use weida_bridge::fabric::Settle;
+use tracing::{info, warn};
 use weida_bridge::{
-    AckOn, Captures, Deliveries, Delivery, DropCause, Envelope, Level, Outcome, Pattern, Refusal,
-    Reply, RetainPolicy, Route, WEIDA,
+    AckOn, BoxFuture, Claim, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause,
+    Envelope, Level, MessageId, Outcome, Reason, Reply, SinkHandle,
 };
 
-use super::headers::{self, Spelled};
-use super::names::RESERVED_TOPICS;
+use self::copies::Copies;
+use super::outgoing::{Limits, Outgoing};
 use super::replies::Replies;
-use super::settle::of_tally;
-use crate::codec::{MessageProperties, Publish, PublishProperties, QoS, TopicName};
-use crate::config::{EgressRoute, ReplyMode};
-use crate::router::{Delivered, Message, NoPlace, Publication, Router, Settlement, seconds_left};
-use crate::session::{Journal, Patience, Room, Waiter};
+use crate::codec::{MessageProperties, Publish, QoS, TopicName};
+use crate::config::{EgressRoute, ListenerConfig, QueueFull, ReplyMode};
+use crate::metrics::ListenerMetrics;
+use crate::router::{
+    Message, NoPlace, Publication, Router, Settlement, SinkWaker, Status, Tracker, seconds_left,
+};
+use crate::session::{Journal, Token, Waiter, Wakes};
 
-/// One egress route at run time.
-#[derive(Debug)]
-pub(crate) struct Egress {
-    pub(crate) route: EgressRoute,
+/// The most messages taken from the route at once.
+const BATCH: usize = 256;
+/// The most batches published before other tasks get their turn.
+const ROUNDS: usize = 4;
+/// The number of overdue messages above which the resolved ones are forgotten.
+const MAX_OVERDUE: usize = 16_384;
+/// The least time between two warnings about dropped copies.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What the sinks of a listener group share.
+#[derive(Debug, Clone)]
+pub(crate) struct Destination {
     pub(crate) router: Arc<Router>,
     pub(crate) replies: Arc<Replies>,
-    /// What copies for sessions that outlive their connections are kept by.
     pub(crate) journal: Arc<dyn Journal>,
-    pub(crate) max_message_bytes: usize,
-    /// Whether the listener has retained messages at all.
-    pub(crate) retains: bool,
-    pub(crate) tenant: Option<Box<str>>,
+    pub(crate) metrics: Arc<ListenerMetrics>,
+}
+
+/// The sink of one route.
+#[derive(Debug)]
+pub(crate) struct Egress {
+    config: EgressRoute,
+    sink: SinkHandle,
+    destination: Destination,
+    limits: Limits,
+    outgoing: Outgoing,
+    waker: Arc<SinkWaker>,
+    store: Waiter,
+    batch: Vec<Delivery>,
+    /// Messages that wait for subscribers.
+    awaited: VecDeque<Published>,
+    /// Delivered messages that wait for the session store.
+    unsynced: VecDeque<(Token, DeliveryId, Outcome)>,
+    completed: Vec<(DeliveryId, Outcome)>,
+    /// Messages that were turned back while a stalled subscriber has a copy.
+    overdue: FxHashMap<MessageId, Arc<Settlement>>,
+    requests: FuturesUnordered<BoxFuture<'static, (DeliveryId, Outcome)>>,
+    /// Keys that were turned back in this round, and why. Their later messages must not overtake.
+    blocked_keys: FxHashMap<u64, Reason>,
+    /// Topics without a subscriber in this round, for the same purpose.
+    unroutable: HashMap<TopicName, Option<Reason>>,
+    has_consumers: Option<bool>,
+    warned_at: Option<Instant>,
+}
+
+/// A message whose copies are in the queues of its subscribers.
+#[derive(Debug)]
+struct Published {
+    delivery: Delivery,
+    topic: TopicName,
+    copies: Copies,
+    settlement: Option<Arc<Settlement>>,
+    /// The position at which the store has all its copies.
+    synced: Token,
+}
+
+impl Published {
+    fn status(&self) -> Status {
+        let settlement = self.settlement.as_ref();
+        settlement.map_or_else(Status::default, |settlement| settlement.status())
+    }
+
+    /// Returns whether the message stays in flight.
+    ///
+    /// One that only a stalled subscriber has stays too if turning it back helps nobody, or would
+    /// hold up its topic for the other members of a shared subscription.
+    fn is_pending(&self, status: Status, other_subscribers: impl FnOnce() -> bool) -> bool {
+        status.is_awaited()
+            || (status.is_open()
+                && self.copies.outcome(status).is_err()
+                && (status.any_shared() || !other_subscribers()))
+    }
 }
 
 impl Egress {
-    /// Delivers until the route ends or `stop`; what waits for acknowledgements then has until
-    /// `drain` has passed.
-    pub(crate) async fn run(
-        self,
-        mut deliveries: Deliveries,
-        stop: CancellationToken,
-        drain: Duration,
-    ) {
-        let this = Arc::new(self);
-        let mut waiting = FuturesUnordered::new();
-        let max = match this.route.route.pattern {
-            Pattern::Reply => this.route.max_pending_replies,
-            _ => this.route.in_flight,
-        };
-        loop {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                Some(()) = waiting.next(), if !waiting.is_empty() => {}
-                delivery = deliveries.next(), if waiting.len() < max => match delivery {
-                    Some(delivery) => {
-                        if let Some(pending) = this.deliver(delivery) {
-                            waiting.push(pending.settled(Arc::clone(&this)));
-                        }
-                    }
-                    None => break,
-                },
-            }
-        }
-        deliveries.close();
-        let cut = waiting.len();
-        let ended = async { while waiting.next().await.is_some() {} };
-        if tokio::time::timeout(drain, ended).await.is_err() {
-            info!(route = %this.route.route.id, cut, "drain timed out with unacknowledged deliveries");
+    pub(crate) fn new(
+        config: &EgressRoute,
+        listener: &ListenerConfig,
+        destination: Destination,
+        sink: SinkHandle,
+    ) -> Self {
+        Self {
+            config: config.clone(),
+            sink,
+            limits: Limits {
+                qos: QoS::from_bits(config.qos).unwrap_or(QoS::AtLeastOnce),
+                max_message_bytes: listener.max_message_bytes,
+                retain_available: listener.retain,
+            },
+            outgoing: Outgoing::new(config.route.clone(), config.retain),
+            waker: Arc::default(),
+            store: Waiter::new(&destination.journal),
+            destination,
+            batch: Vec::new(),
+            awaited: VecDeque::new(),
+            unsynced: VecDeque::new(),
+            completed: Vec::new(),
+            overdue: FxHashMap::default(),
+            requests: FuturesUnordered::new(),
+            blocked_keys: FxHashMap::default(),
+            unroutable: HashMap::new(),
+            has_consumers: None,
+            warned_at: None,
         }
     }
 
-    /// Hands one delivery to the sessions. What has to be waited for comes back.
-    fn deliver(&self, delivery: Delivery) -> Option<Pending> {
-        let now = Instant::now();
-        let deadline = delivery.deadline();
-        let wants_reply = delivery.wants_reply();
-        let (envelope, settle) = delivery.into_parts();
-        let publish = match self.publish(&envelope, now) {
-            Ok(publish) => publish,
-            Err(outcome) => {
-                debug!(route = %self.route.route.id, ?outcome, "failed to publish message");
-                settle.settle(outcome);
-                return None;
+    /// Delivers messages until the route closes or `stop` is cancelled, and then waits up to
+    /// `drain` for those in flight.
+    pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
+        self.sink.set_state(ConnectionState::Connected);
+        stop.run_until_cancelled(poll_fn(|cx| self.poll_deliver(cx)))
+            .await;
+        let drained = poll_fn(|cx| {
+            self.waker.register(cx.waker());
+            self.poll_in_flight(cx);
+            match self.in_flight() {
+                0 => Poll::Ready(()),
+                _ => Poll::Pending,
             }
-        };
-        let request = self.route.route.pattern == Pattern::Reply;
-        if request && self.route.reply == ReplyMode::ResponseTopic {
-            return self.request(publish, deadline, settle, now);
+        });
+        if timeout(drain, drained).await.is_err() {
+            let (route, cut) = (&self.config.route.id, self.in_flight());
+            info!(%route, cut, "drain timed out with unacknowledged deliveries");
         }
-        let kept = publish.retain;
+    }
+
+    fn in_flight(&self) -> usize {
+        self.awaited.len() + self.unsynced.len() + self.requests.len()
+    }
+
+    /// Returns `Ready` when the route has closed.
+    fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.waker.register(cx.waker());
+        let mut should_yield = false;
+        for round in 0.. {
+            self.poll_in_flight(cx);
+            if should_yield || round == ROUNDS {
+                break;
+            }
+            if self.waker.take_retry() {
+                self.report_consumers();
+                self.sink.retry_now();
+            }
+            let version = self.destination.router.demand().version();
+            let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH);
+            if std::task::ready!(received).is_none() {
+                return Poll::Ready(());
+            }
+            should_yield = self.publish_batch();
+            if !self.blocked_keys.is_empty() || !self.unroutable.is_empty() {
+                self.wait_for_demand(version);
+            }
+        }
+        // Subscribers share our worker threads and need their turn.
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Completes the messages whose outcome is known.
+    fn poll_in_flight(&mut self, cx: &mut Context<'_>) {
+        self.blocked_keys.clear();
+        self.unroutable.clear();
+        let version = self.destination.router.demand().version();
+        let (mut at, mut overdue) = (0, false);
+        while let Some(published) = self.awaited.get(at) {
+            let status = published.status();
+            if published.is_pending(status, || self.destination.router.len() > 1) {
+                overdue |= !status.is_awaited();
+                at += 1;
+            } else if let Some(published) = self.awaited.remove(at) {
+                self.settle(published, status);
+            }
+        }
+        if overdue || !self.blocked_keys.is_empty() {
+            self.wait_for_demand(version);
+        }
+        if !self.blocked_keys.is_empty() {
+            // A subscriber left or stalled, and its successor may be here already.
+            self.blocked_keys.clear();
+            self.waker.request_retry();
+        }
+        while let Some((token, ..)) = self.unsynced.front()
+            && self.store.poll(*token, cx).is_ready()
+            && let Some((_, id, outcome)) = self.unsynced.pop_front()
+        {
+            self.completed.push((id, outcome));
+        }
+        while !self.requests.is_empty()
+            && let Poll::Ready(Some(result)) = self.requests.poll_next_unpin(cx)
+        {
+            self.completed.push(result);
+        }
+        self.sink.complete(self.completed.drain(..));
+    }
+
+    fn wait_for_demand(&mut self, version: u64) {
+        self.destination.router.demand().wait(version, &self.waker);
+        self.report_consumers();
+    }
+
+    /// Tells the route whether a subscriber could take its messages on other topics.
+    fn report_consumers(&mut self) {
+        let template = self.config.route.topic.as_str();
+        let has_consumers = template.find('{').is_some_and(|variable| {
+            let levels = template[..variable].rfind('/').map_or(0, |slash| slash + 1);
+            let prefix = &template.as_bytes()[..levels];
+            self.destination.router.has_subscribers_below(prefix)
+        });
+        if self.has_consumers.replace(has_consumers) != Some(has_consumers) {
+            self.sink.set_has_consumers(has_consumers);
+        }
+    }
+
+    /// Publishes the received batch. Returns whether a subscriber's queue is filling up.
+    fn publish_batch(&mut self) -> bool {
+        let (now, mut wakes, mut tight) = (Instant::now(), Wakes::default(), false);
+        let mut batch = std::mem::take(&mut self.batch);
+        for delivery in batch.drain(..) {
+            let route = &self.config.route;
+            if let Some(reason) = self.blocked_keys.get(&delivery.key)
+                && !route.is_request
+            {
+                self.sink
+                    .fail(delivery.id, Outcome::Unavailable, reason.clone());
+                continue;
+            }
+            match self.outgoing.publish(&delivery.envelope, self.limits, now) {
+                Err((outcome, reason)) => self.sink.fail(delivery.id, outcome, reason),
+                Ok(publish) if route.is_request && self.config.reply != ReplyMode::None => {
+                    self.request(&delivery, publish, now);
+                }
+                Ok(publish) => tight |= self.publish(delivery, publish, now, &mut wakes),
+            }
+        }
+        self.batch = batch;
+        tight
+    }
+
+    /// Hands one message to its subscribers. Returns whether one's queue is filling up.
+    fn publish(
+        &mut self,
+        delivery: Delivery,
+        publish: Publish,
+        now: Instant,
+        wakes: &mut Wakes,
+    ) -> bool {
+        let (route, router) = (&self.config.route, &self.destination.router);
+        let (topic, retained) = (publish.topic.clone(), publish.retain);
         let message = Arc::new(Message::new(publish, now));
-        if kept && let Err(NoPlace) = self.router.retained().keep(&message, now) {
-            debug!(route = %self.route.route.id, "retained message limit reached");
-            settle.settle(Outcome::Refused(Refusal::QueueFull));
-            return None;
+        let mut synced = Token::KEPT;
+        if retained {
+            match router.retained().keep(&message, now) {
+                Ok(token) => synced = token,
+                Err(NoPlace) => {
+                    let reason = "the listener's limit on retained messages is reached".into();
+                    self.turn_back(&delivery, reason);
+                    return false;
+                }
+            }
         }
-        // A requester says how long it waits; the lifetime of a message says nothing of that.
-        let longest = now + self.route.attempt_timeout;
-        let until = match deadline {
-            Some(deadline) if request => deadline,
-            Some(deadline) => deadline.min(longest),
-            None => longest,
-        };
-        let room = Room::new();
+        let confirm = route.is_request || route.ack_on != AckOn::Sent;
+        let reliable = self.is_reliable(&delivery.envelope);
+        let mut tracker = Tracker::new(&self.waker, confirm, reliable);
+        let mut fan_out = retained || !self.unroutable.contains_key(&topic);
+        if !self.overdue.is_empty()
+            && let Some(earlier) = self.overdue.remove(&delivery.envelope.id)
+        {
+            let status = earlier.status();
+            let answered = status.any_acked() || (status.any_refused() && !status.is_open());
+            fan_out &= !answered;
+            if answered || status.is_open() {
+                tracker.resume(earlier);
+            }
+        }
         let publication = Publication {
-            room: Some(&room),
+            tracker: Some(&tracker),
+            wakes: Some(wakes),
             ..Publication::default()
         };
-        if self.route.route.ack_on == AckOn::Sent && !request {
-            let delivered = self.fan(message, publication);
-            let Some(patience) = room.into_inner() else {
-                settle.settle(of_fan(delivered, kept));
-                return None;
-            };
-            let awaits = Awaits::Room {
-                patience,
-                delivered,
-                kept,
-            };
-            return Some(Pending {
-                settle,
-                until,
-                awaits,
-            });
-        }
-        if matches!(self.route.route.ack_on, AckOn::Accepted | AckOn::Stored) && !request {
-            let delivered = self.fan(message, publication);
-            return Some(Pending {
-                settle,
-                until,
-                awaits: Awaits::Rows {
-                    patience: room.into_inner(),
-                    delivered,
-                    kept,
-                    waiter: Waiter::new(&self.journal),
-                },
-            });
-        }
-        let settlement = Settlement::new();
-        let publication = Publication {
-            settlement: Some(&settlement),
-            ..publication
-        };
-        let delivered = self.fan(message, publication);
-        if delivered.matched == 0 {
-            settle.settle(match of_fan(delivered, kept) {
-                Outcome::Accepted if wants_reply => reached(Level::Accepted),
-                outcome => outcome,
-            });
-            return None;
-        }
-        Some(Pending {
-            settle,
-            until,
-            awaits: Awaits::Acks {
-                settlement,
-                patience: room.into_inner(),
-                delivered,
-                kept,
-                one_way: wants_reply,
+        let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
+        let delivered = delivered.unwrap_or_default();
+        let (placements, settlement) = tracker.finish();
+        let synced = synced.max(delivered.kept);
+        let published = Published {
+            delivery,
+            topic,
+            copies: Copies {
+                placements,
+                retained,
+                durable: confirm && synced != Token::KEPT,
+                reliable,
             },
-        })
-    }
-
-    /// The publish that a message from weida becomes.
-    fn publish(&self, envelope: &Envelope, now: Instant) -> Result<Publish, Outcome> {
-        let outgoing = Outgoing {
-            route: &self.route.route,
-            filter: &self.route.filter,
-            tenant: self.tenant.as_deref(),
-            max_message_bytes: self.max_message_bytes,
-            retain: self.route.retain,
-            retains: self.retains,
-            qos: QoS::from_bits(self.route.qos).unwrap_or(QoS::AtLeastOnce),
+            settlement,
+            synced: if confirm { synced } else { Token::KEPT },
         };
-        outgoing.publish(envelope, now)
+        let status = published.status();
+        if published.is_pending(status, || router.len() > 1) {
+            self.awaited.push_back(published);
+        } else {
+            self.settle(published, status);
+        }
+        delivered.tight
     }
 
-    fn fan(&self, message: Arc<Message>, publication: Publication<'_>) -> Delivered {
-        let topic = message.topic().clone();
-        self.router
-            .publish(topic.as_bytes(), publication, || message)
+    fn is_reliable(&self, envelope: &Envelope) -> bool {
+        let route = &self.config.route;
+        route.delivery == DeliveryClass::AtLeastOnce && !route.is_request && !envelope.at_most_once
     }
 
-    /// Asks the MQTT responders; the first right answer wins.
-    fn request(
-        &self,
-        mut publish: Publish,
-        deadline: Option<Instant>,
-        settle: Settle,
-        now: Instant,
-    ) -> Option<Pending> {
-        let bound = self.route.route.timeout.unwrap_or(Duration::from_secs(10));
-        let until = deadline.map_or(now + bound, |deadline| deadline.min(now + bound));
+    /// Completes a message that no responsive subscriber delays any more.
+    fn settle(&mut self, published: Published, status: Status) {
+        let Published {
+            delivery, topic, ..
+        } = &published;
+        let (outcome, problem) = match published.copies.outcome(status) {
+            Ok(outcome) => return self.delivered(&published, outcome),
+            Err(failure) => failure,
+        };
+        let describe = || Reason::from(format!("topic {:?}: {problem}", Claim(topic.as_str())));
+        match outcome {
+            Outcome::Unavailable => {
+                self.turn_back(delivery, describe());
+                if let Some(settlement) = published.settlement.clone().filter(|_| status.is_open())
+                {
+                    self.remember_overdue(delivery.envelope.id, settlement);
+                }
+            }
+            Outcome::Dropped(DropCause::NoSubscriber) if published.copies.reliable => {
+                let reason = self.unroutable.entry(topic.clone()).or_default();
+                let reason = reason.get_or_insert_with(describe).clone();
+                self.sink.fail(delivery.id, outcome, reason);
+            }
+            // Normal for a feed, so it is completed with the batch.
+            Outcome::Dropped(DropCause::NoSubscriber) => {
+                self.unroutable.entry(topic.clone()).or_default();
+                self.completed.push((delivery.id, outcome));
+            }
+            Outcome::Fanned { .. } => {
+                self.count_dropped(&published);
+                self.completed.push((delivery.id, outcome));
+            }
+            Outcome::Refused(_) if delivery.envelope.is_expired(Instant::now()) => {
+                self.completed.push((delivery.id, Outcome::Expired));
+            }
+            _ => self.sink.fail(delivery.id, outcome, describe()),
+        }
+    }
+
+    fn delivered(&mut self, published: &Published, mut outcome: Outcome) {
+        self.count_dropped(published);
+        if self.config.route.is_request {
+            // The route has no responder. The requester learns how far its message got.
+            let achieved = outcome.reached().max(Some(Level::Receipt));
+            outcome = Outcome::Reply(Box::new(Reply {
+                achieved,
+                ..Reply::default()
+            }));
+        }
+        let id = published.delivery.id;
+        match published.synced {
+            Token::KEPT => self.completed.push((id, outcome)),
+            token => self.unsynced.push_back((token, id, outcome)),
+        }
+    }
+
+    /// Counts the copies that full queues miss of a message which is not retried.
+    fn count_dropped(&mut self, published: &Published) {
+        if published.copies.placements.full == 0 {
+            return;
+        }
+        let dropped = self
+            .destination
+            .metrics
+            .queue_dropped(QueueFull::DropNewest);
+        dropped.add(published.copies.placements.full as u64);
+        let now = Instant::now();
+        if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
+            self.warned_at = Some(now);
+            let (route, topic) = (&self.config.route.id, Claim(published.topic.as_str()));
+            warn!(%route, ?topic, "message dropped for a subscriber whose queue is full");
+        }
+    }
+
+    fn turn_back(&mut self, delivery: &Delivery, reason: Reason) {
+        self.blocked_keys.insert(delivery.key, reason.clone());
+        self.sink.fail(delivery.id, Outcome::Unavailable, reason);
+    }
+
+    fn remember_overdue(&mut self, id: MessageId, settlement: Arc<Settlement>) {
+        // A message that expired or was dead-lettered meanwhile is not retried. The open ones are
+        // bounded by the queues that hold their copies.
+        if self.overdue.len() >= MAX_OVERDUE && self.overdue.len() == self.overdue.capacity() {
+            self.overdue.retain(|_, earlier| earlier.status().is_open());
+        }
+        self.overdue.insert(id, settlement);
+    }
+
+    /// Publishes a request. The first valid reply completes it.
+    fn request(&self, delivery: &Delivery, mut publish: Publish, now: Instant) {
+        let limit = now + self.config.route.timeout.unwrap_or_default();
+        let deadline = delivery.deadline.map_or(limit, |at| at.min(limit));
         publish.qos = QoS::AtLeastOnce;
-        // Whoever subscribes later could not answer any more.
+        // A later subscriber could not reply any more.
         publish.retain = false;
-        let opened = self.replies.open(|address| {
+        let topic = publish.topic.clone();
+        let replies = Arc::clone(&self.destination.replies);
+        let opened = replies.open(|address| {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(address.topic.clone());
             message.correlation_data = Some(address.correlation.clone());
-            message.message_expiry_secs = Some(seconds_left(until, now));
+            message.message_expiry_secs = Some(seconds_left(deadline, now));
             let mut receivers = Vec::new();
-            let message = Arc::new(Message::new(publish, now));
             let publication = Publication {
                 receivers: Some(&mut receivers),
                 ..Publication::default()
             };
-            self.fan(message, publication);
+            let make = || Arc::new(Message::new(publish, now));
+            let router = &self.destination.router;
+            router.publish(topic.as_bytes(), publication, make);
             receivers
         });
-        match opened {
-            // Nobody can answer, so nobody waits. [mqtt 11.4]
-            None => {
-                settle.settle(Outcome::Dropped(DropCause::NoSubscriber));
-                None
-            }
-            Some((address, answered)) => Some(Pending {
-                settle,
-                until,
-                awaits: Awaits::Answer { address, answered },
-            }),
-        }
-    }
-}
-
-/// How the messages of one route become publishes, for sessions and for brokers.
-pub(super) struct Outgoing<'a> {
-    pub(super) route: &'a Route,
-    /// What the wildcards of the route's template refer to.
-    pub(super) filter: &'a str,
-    pub(super) tenant: Option<&'a str>,
-    pub(super) max_message_bytes: usize,
-    /// Every message is retained, whatever the route says of those that were.
-    pub(super) retain: bool,
-    /// Whether the other side has retained messages at all.
-    pub(super) retains: bool,
-    pub(super) qos: QoS,
-}
-
-impl Outgoing<'_> {
-    pub(super) fn publish(&self, envelope: &Envelope, now: Instant) -> Result<Publish, Outcome> {
-        if envelope.is_expired(now) {
-            return Err(Outcome::Expired);
-        }
-        let marked = headers::is_retained(envelope);
-        let retain = match self.route.retain {
-            _ if self.retain => true,
-            RetainPolicy::NeverForward if marked => return Err(Outcome::Filtered),
-            RetainPolicy::AsPublished => marked && self.retains,
-            RetainPolicy::NeverForward | RetainPolicy::Strip => false,
+        let id = delivery.id;
+        let Some((address, reply)) = opened else {
+            let reason = format!("topic {:?}: no subscriber", Claim(topic.as_str()));
+            let outcome = Outcome::Dropped(DropCause::NoSubscriber);
+            return self.sink.fail(id, outcome, reason);
         };
-        if envelope.payload.len() > self.max_message_bytes {
-            // MQTT has no streaming: what does not fit is refused, never cut. [N4]
-            return Err(Outcome::Refused(Refusal::TooLarge));
-        }
-        let captures = Captures::new(&WEIDA, self.filter, envelope.topic.as_str())
-            .meta(&envelope.meta)
-            .user(envelope.login())
-            .tenant(self.tenant);
-        let name = self.route.destination_name(&captures, &RESERVED_TOPICS);
-        let name = name.map_err(Outcome::Dropped)?;
-        // Subscribers may close over a control character; the one who wrote the name is told instead. [mqtt 6.4]
-        let topic =
-            TopicName::for_others(&name).map_err(|_| Outcome::Dropped(DropCause::BadName))?;
-        let Spelled {
-            properties: message,
-            left_out,
-        } = headers::from_envelope(envelope, now);
-        if left_out > 0 {
-            debug!(route = %self.route.id, left_out, "omitted properties that are not valid in MQTT");
-        }
-        Ok(Publish {
-            qos: self.qos,
-            retain,
-            topic,
-            properties: PublishProperties {
-                message: message.into(),
-                ..PublishProperties::default()
-            },
-            payload: envelope.payload.clone(),
-            ..Publish::default()
-        })
-    }
-}
-
-/// A delivery whose end is awaited.
-struct Pending {
-    settle: Settle,
-    until: Instant,
-    awaits: Awaits,
-}
-
-enum Awaits {
-    /// Queues that were full and may hold the route up. [mqtt 8.2]
-    Room {
-        patience: Arc<Patience>,
-        delivered: Delivered,
-        kept: bool,
-    },
-    /// The rows of copies for sessions that outlive their connections.
-    Rows {
-        patience: Option<Arc<Patience>>,
-        delivered: Delivered,
-        kept: bool,
-        waiter: Waiter,
-    },
-    Acks {
-        settlement: Arc<Settlement>,
-        /// As above, for the copies among them that had no room.
-        patience: Option<Arc<Patience>>,
-        delivered: Delivered,
-        kept: bool,
-        /// A requester waits, and gets an empty answer with the level reached.
-        one_way: bool,
-    },
-    Answer {
-        address: super::replies::Address,
-        answered: tokio::sync::oneshot::Receiver<Reply>,
-    },
-}
-
-impl Pending {
-    async fn settled(self, egress: Arc<Egress>) {
-        let outcome = match self.awaits {
-            Awaits::Room {
-                patience,
-                mut delivered,
-                kept,
-            } => {
-                let room = poll_fn(|cx| patience.poll_room(cx));
-                if timeout_at(self.until, room).await.is_err() {
-                    delivered.dropped += patience.give_up();
-                }
-                of_fan(delivered, kept)
+        self.requests.push(Box::pin(async move {
+            let reply = timeout_at(deadline, reply).await;
+            replies.close(&address);
+            match reply {
+                Ok(Ok(reply)) => (id, Outcome::Reply(Box::new(reply))),
+                // A responder may have acted on the request.
+                Ok(Err(_)) | Err(_) => (id, Outcome::Indeterminate),
             }
-            Awaits::Rows {
-                patience,
-                mut delivered,
-                kept,
-                mut waiter,
-            } => {
-                let mut token = delivered.kept;
-                if let Some(patience) = patience {
-                    let room = poll_fn(|cx| patience.poll_room(cx));
-                    if timeout_at(self.until, room).await.is_err() {
-                        delivered.dropped += patience.give_up();
-                    }
-                    token = token.max(patience.kept());
-                }
-                let rows = poll_fn(|cx| waiter.poll(token, cx));
-                let written = timeout_at(self.until, rows).await.is_ok();
-                match written && delivered.durable > 0 {
-                    true => Outcome::Stored,
-                    // Nobody has a session that is kept, or the store takes its time: it is in their queues, and that is all.
-                    false => of_fan(delivered, kept),
-                }
-            }
-            Awaits::Acks {
-                settlement,
-                patience,
-                mut delivered,
-                kept,
-                one_way,
-            } => {
-                let tally = timeout_at(self.until, settlement.finished()).await;
-                if let (Err(_), Some(patience)) = (&tally, patience) {
-                    delivered.dropped += patience.give_up();
-                }
-                let unacknowledged = of_fan(delivered, kept);
-                match tally.map(|tally| of_tally(tally, unacknowledged.clone())) {
-                    Ok(Outcome::Receipt | Outcome::Fanned { .. }) if one_way => {
-                        reached(Level::Receipt)
-                    }
-                    Ok(outcome) => outcome,
-                    Err(_) if one_way => Outcome::Indeterminate,
-                    // The sessions have it and go on sending it: that is less than a receipt, and no loss.
-                    Err(_) => unacknowledged,
-                }
-            }
-            Awaits::Answer { address, answered } => {
-                let answer = timeout_at(self.until, answered).await;
-                egress.replies.close(&address);
-                match answer {
-                    Ok(Ok(reply)) => Outcome::Reply(Box::new(reply)),
-                    // Whether the request was acted on is unknown to the caller.
-                    Ok(Err(_)) | Err(_) => Outcome::Indeterminate,
-                }
-            }
-        };
-        self.settle.settle(outcome);
-    }
-}
-
-/// The empty answer of a route whose requesters only hear how far it went.
-fn reached(level: Level) -> Outcome {
-    Outcome::Reply(Box::new(Reply {
-        achieved: Some(level),
-        ..Reply::default()
-    }))
-}
-
-/// The outcome of a fan-out that nobody waits for; `kept`: whoever subscribes later gets it too.
-fn of_fan(delivered: Delivered, kept: bool) -> Outcome {
-    let Delivered {
-        matched, dropped, ..
-    } = delivered;
-    match matched {
-        0 if kept => Outcome::Accepted,
-        0 => Outcome::Dropped(DropCause::NoSubscriber),
-        _ if matched == dropped => Outcome::Dropped(DropCause::QueueFull),
-        _ => Outcome::Fanned {
-            copies: matched - dropped,
-            dropped,
-        },
+        }));
     }
 }

@@ -1,9 +1,11 @@
 //! Message properties to metadata and back. [mqtt 11.3]
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
+use weida_bridge::{Envelope, Meta, MetaError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
@@ -19,27 +21,53 @@ const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
 const MAX_CONTENT_TYPE: usize = 256;
 
-/// Removes reserved names; says how many went. Order and repeats of the rest stay.
+/// Removes the names that only a gateway may write, except the loop mark, which a configured broker
+/// passes on. Returns how many properties it removed.
 pub(super) fn remove_reserved(properties: &mut UserProperties) -> u64 {
-    if !properties.iter().any(|(name, _)| is_forged(name)) {
-        return 0;
+    remove(properties, is_forged)
+}
+
+/// Like [`remove_reserved`], and also removes the loop mark. With a forged mark, a client could
+/// keep its message out of a route.
+pub(super) fn remove_untrusted(properties: &mut UserProperties) -> u64 {
+    remove(properties, |name| is_reserved(name, Toward::Weida))
+}
+
+fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) -> u64 {
+    let removed = properties.iter().filter(|(name, _)| is_removed(name));
+    let removed = removed.count() as u64;
+    if removed > 0 {
+        let kept = properties.iter().filter(|(name, _)| !is_removed(name));
+        *properties = UserProperties::from_valid(kept);
     }
-    let mut kept = UserProperties::default();
-    let mut removed = 0;
-    for (name, value) in properties.iter() {
-        if is_forged(name) {
-            removed += 1;
-        } else {
-            copy(&mut kept, name, value);
-        }
-    }
-    *properties = kept;
     removed
 }
 
-fn copy(properties: &mut UserProperties, name: &str, value: &str) {
-    if let (Ok(name), Ok(value)) = (Utf8Bytes::parse(name), Utf8Bytes::parse(value)) {
-        properties.push(&name, &value);
+/// The headers of a publisher's last message without properties, which its next one can share.
+///
+/// Use one cache per route and publisher, because it does not compare labels.
+#[derive(Debug, Default)]
+pub(super) struct HeaderCache(Option<((QoS, bool), Meta)>);
+
+impl HeaderCache {
+    /// Like [`Crossing::fill`].
+    pub(super) fn fill(
+        &mut self,
+        crossing: Crossing<'_>,
+        envelope: &mut Envelope,
+    ) -> Result<(), MetaError> {
+        if *crossing.message != MessageProperties::default() {
+            return crossing.fill(envelope);
+        }
+        let key = (crossing.qos, crossing.retained);
+        match &self.0 {
+            Some((cached, meta)) if *cached == key => envelope.meta = meta.clone(),
+            _ => {
+                crossing.fill(envelope)?;
+                self.0 = Some((key, envelope.meta.clone()));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -54,29 +82,20 @@ pub(super) struct Crossing<'a> {
     pub(super) retained: bool,
     /// Claims about the publisher that the route asks for.
     pub(super) labels: &'a [(&'static str, &'a str)],
-    /// What the route leaves behind.
-    pub(super) drop_meta: &'a MetaNames,
 }
 
 impl Crossing<'_> {
     /// Fills the envelope.
     ///
     /// # Errors
-    /// More than crosses a route: 0x97.
+    /// Fails if the headers exceed [`weida_bridge::limits::MAX_META_BYTES`].
     pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), MetaError> {
-        let Self {
-            message, drop_meta, ..
-        } = self;
+        let message = self.message;
         if let Some(lifetime) = message.lifetime() {
             envelope.expires_at = Some(envelope.received_at + lifetime);
         }
-        let stays = |name: &str| !drop_meta.is_empty() && drop_meta.contains(name);
         let meta = &mut envelope.meta;
-        // What gateways read comes before what has to give way where there is too much.
-        let mut own = |name: &'static str, value: &str| match stays(name) {
-            true => Ok(()),
-            false => meta.push(name, value),
-        };
+        let mut own = |name: &'static str, value: &str| meta.push(name, value);
         if let Some(text) = &message.content_type {
             let text = text.as_str();
             if text.len() <= MAX_CONTENT_TYPE {
@@ -102,7 +121,6 @@ impl Crossing<'_> {
         }
         let mut parent = None;
         let mut state = None;
-        let mut full = false;
         for (name, value) in message.user_properties.iter() {
             match name {
                 "traceparent" if parent.is_none() && is_traceparent(value) => {
@@ -114,11 +132,7 @@ impl Crossing<'_> {
                 // What is no mark of any gateway suppresses nothing and does not cross; whether a mark
                 // lets the message pass is decided in the route.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
-                _ if full || stays(name) => {}
-                _ => match meta.push(name, value) {
-                    Err(error) if drop_meta.is_empty() => return Err(error),
-                    pushed => full = pushed.is_err(),
-                },
+                _ => meta.push(name, value)?,
             }
         }
         envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
@@ -129,9 +143,7 @@ impl Crossing<'_> {
             QoS::AtLeastOnce => "1",
             QoS::ExactlyOnce => "2",
         };
-        if !stays(QOS) {
-            let _: Result<(), MetaError> = meta.push(QOS, qos);
-        }
+        let _: Result<(), MetaError> = meta.push(QOS, qos);
         Ok(())
     }
 }
@@ -145,7 +157,6 @@ pub(super) fn is_retained(envelope: &Envelope) -> bool {
 ///
 /// Text that MQTT cannot spell, or that a client may close its connection over, stays out (named loss N17): one peer
 /// must not be able to disconnect every subscriber. [MQTT5 1.5.4]
-#[derive(Default)]
 pub(super) struct Spelled {
     pub(super) properties: MessageProperties,
     /// Texts that stayed out.
@@ -155,46 +166,46 @@ pub(super) struct Spelled {
 /// Properties of a message that comes from weida, with the proved peer and the mark that its route
 /// left on it.
 pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> Spelled {
-    let mut spelled = Spelled::default();
-    spelled.properties.message_expiry_secs = envelope.expires_at.map(|at| seconds_left(at, now));
-    spelled.content_type(envelope.content_type.as_deref());
-    spelled.restore(&envelope.meta, &envelope.payload);
+    let mut builder = PropertiesBuilder::default();
+    builder.properties.message_expiry_secs = envelope.expires_at.map(|at| seconds_left(at, now));
+    builder.content_type(envelope.content_type.as_deref());
+    builder.restore(&envelope.meta, &envelope.payload);
     if let Some(trace) = &envelope.trace {
-        spelled.push("traceparent", &trace.parent);
+        builder.push("traceparent", &trace.parent);
         if let Some(state) = &trace.state {
-            spelled.push("tracestate", state);
+            builder.push("tracestate", state);
         }
     }
     if let Some(peer) = envelope.peer_text() {
-        spelled.push(PEER, &peer);
+        builder.push(PEER, peer);
     }
     if !envelope.via.is_empty() {
-        spelled.push(VIA, &envelope.via.to_string());
+        builder.push(VIA, envelope.via.to_string());
     }
     if let Some(given_up) = &envelope.given_up {
         for (name, value) in given_up.headers(OWN) {
-            spelled.push(&name, &value);
+            builder.push(name, value);
         }
     }
-    spelled
+    builder.build()
 }
 
 /// Properties of the answer to an MQTT requester.
 pub(super) fn from_reply(reply: &Reply) -> Spelled {
-    let mut spelled = Spelled::default();
-    spelled.content_type(reply.content_type.as_deref());
-    spelled.restore(&reply.meta, &reply.payload);
+    let mut builder = PropertiesBuilder::default();
+    builder.content_type(reply.content_type.as_deref());
+    builder.restore(&reply.meta, &reply.payload);
     if let Some(peer) = &reply.peer {
-        spelled.push(PEER, &peer.to_string());
+        builder.push(PEER, peer.to_string());
     }
-    spelled
+    builder.build()
 }
 
 /// Properties of the empty answer that says why there is none.
 pub(super) fn error(word: &str) -> MessageProperties {
-    let mut spelled = Spelled::default();
-    spelled.push(ERROR, word);
-    spelled.properties
+    let mut builder = PropertiesBuilder::default();
+    builder.push(ERROR, word);
+    builder.build().properties
 }
 
 /// The answer of an MQTT responder as weida sees it; headers past the bound stay out.
@@ -216,9 +227,26 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
     reply
 }
 
-impl Spelled {
+#[derive(Default)]
+struct PropertiesBuilder<'a> {
+    properties: MessageProperties,
+    user_properties: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    left_out: u32,
+}
+
+impl<'a> PropertiesBuilder<'a> {
+    fn build(mut self) -> Spelled {
+        let pairs = self.user_properties.iter();
+        let pairs = pairs.map(|(name, value)| (&**name, &**value));
+        self.properties.user_properties = UserProperties::from_valid(pairs);
+        Spelled {
+            properties: self.properties,
+            left_out: self.left_out,
+        }
+    }
+
     /// Bare names become user properties, our own come back as what they were, foreign ones stay out.
-    fn restore(&mut self, meta: &Meta, payload: &[u8]) {
+    fn restore(&mut self, meta: &'a Meta, payload: &[u8]) {
         for (name, value) in meta.iter() {
             match name {
                 // A receiver may check the claim and close over a false one. [MQTT5 3.3.2.3.2]
@@ -236,10 +264,12 @@ impl Spelled {
         }
     }
 
-    fn push(&mut self, name: &str, value: &str) {
-        match (Utf8Bytes::for_others(name), Utf8Bytes::for_others(value)) {
-            (Ok(name), Ok(value)) => self.properties.user_properties.push(&name, &value),
-            _ => self.left_out += 1,
+    fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
+        let (name, value) = (name.into(), value.into());
+        if Utf8Bytes::is_valid_for_others(&name) && Utf8Bytes::is_valid_for_others(&value) {
+            self.user_properties.push((name, value));
+        } else {
+            self.left_out += 1;
         }
     }
 
@@ -292,15 +322,11 @@ fn from_base64url(text: &str) -> Option<Bytes> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use weida_bridge::RouteId;
-    use weida_core::Topic;
+    use weida_bridge::Topic;
 
     fn envelope() -> Envelope {
-        let topic = Topic::new("a").unwrap();
-        Envelope::new(RouteId::new("r"), topic, Bytes::new(), Instant::now())
+        Envelope::new(Topic::default(), Bytes::new(), Instant::now())
     }
-
-    static NOTHING: std::sync::LazyLock<MetaNames> = std::sync::LazyLock::new(MetaNames::default);
 
     fn crossing(message: &MessageProperties, qos: QoS) -> Crossing<'_> {
         Crossing {
@@ -309,7 +335,6 @@ mod tests {
             rpc: false,
             retained: false,
             labels: &[],
-            drop_meta: &NOTHING,
         }
     }
 
@@ -322,11 +347,7 @@ mod tests {
     }
 
     fn user(pairs: &[(&str, &str)]) -> UserProperties {
-        let mut properties = UserProperties::default();
-        for (name, value) in pairs {
-            copy(&mut properties, name, value);
-        }
-        properties
+        UserProperties::from_valid(pairs.iter().copied())
     }
 
     #[test]
@@ -365,53 +386,44 @@ mod tests {
         assert_eq!(bare(back), bare(sent));
     }
 
-    /// Named loss N6: one pair more than crosses.
     #[test]
-    fn mqtt_n6_33_pairs_do_not_cross() {
+    fn headers_are_limited_by_size_only() {
         let with = |count| MessageProperties {
             user_properties: user(&vec![("k", "v"); count]),
             ..MessageProperties::default()
         };
-        for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
-            let cross = |count| cross(&with(count), qos, &mut envelope());
-            assert_eq!(
-                cross(32),
-                Ok(()),
-                "{qos:?}: no header of ours takes a place"
-            );
-            assert_eq!(cross(33), Err(MetaError::TooMany { max_entries: 32 }));
-        }
+        let mut crossed = envelope();
+        cross(&with(1000), QoS::AtLeastOnce, &mut crossed).unwrap();
+        let back = from_envelope(&crossed, crossed.received_at).properties;
+        assert_eq!(back, with(1000));
+        let too_many = with(weida_bridge::limits::MAX_META_BYTES);
+        assert!(cross(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
     }
 
-    /// A route that leaves headers behind does so before they are counted, and takes the rest as far as there is room.
     #[test]
-    fn gateway_10_drop_meta_makes_room() {
-        let fill = |pairs: &[(&str, &str)], drop_meta: &[&str]| {
-            let message = MessageProperties {
-                payload_is_utf8: Some(true),
-                user_properties: user(pairs),
-                ..MessageProperties::default()
-            };
-            let mut crossed = envelope();
-            let crossing = Crossing {
-                drop_meta: &drop_meta.iter().copied().collect(),
-                ..crossing(&message, QoS::AtLeastOnce)
-            };
-            crossing.fill(&mut crossed).map(|()| crossed.meta)
+    fn cached_headers_follow_qos_retain_and_properties() {
+        let plain = MessageProperties::default();
+        let tagged = MessageProperties {
+            user_properties: user(&[("k", "v")]),
+            ..MessageProperties::default()
         };
-        let mut pairs = vec![("debug-x", "1"); 20];
-        pairs.extend(vec![("k", "v"); 30]);
-        assert!(fill(&pairs, &[]).is_err());
-        let meta = fill(&pairs, &["debug-*"]).unwrap();
-        assert_eq!(meta.iter().filter(|it| *it == ("k", "v")).count(), 30);
-        assert_eq!((meta.get(PFI), meta.get(QOS)), (Some("1"), Some("1")));
-        // More than fits all the same: the last ones go, what gateways read stays.
-        pairs.extend(vec![("last", "v"); 30]);
-        let meta = fill(&pairs, &["debug-*", QOS]).unwrap();
-        let (first, last) = (("k", "v"), ("last", "v"));
-        let count = |wanted| meta.iter().filter(|it| *it == wanted).count();
-        assert_eq!((count(first), count(last)), (30, 1));
-        assert_eq!((meta.get(PFI), meta.get(QOS)), (Some("1"), None));
+        let mut cache = HeaderCache::default();
+        for (message, qos, retained) in [
+            (&plain, QoS::AtLeastOnce, false),
+            (&plain, QoS::AtLeastOnce, false),
+            (&tagged, QoS::AtLeastOnce, false),
+            (&plain, QoS::AtLeastOnce, true),
+            (&plain, QoS::AtMostOnce, true),
+        ] {
+            let crossing = || Crossing {
+                retained,
+                ..crossing(message, qos)
+            };
+            let (mut cached, mut fresh) = (envelope(), envelope());
+            cache.fill(crossing(), &mut cached).unwrap();
+            crossing().fill(&mut fresh).unwrap();
+            assert_eq!(cached.meta, fresh.meta);
+        }
     }
 
     #[test]

@@ -1,95 +1,70 @@
-//! Publishes of one session into the routes of its listener. [DESIGN 4] [mqtt 11.1]
+//! The source end of routes that start at a listener.
 //!
-//! Judges each message, builds its envelope and leaves the waiting to [`Lanes`]. What matched a route and does not reach its
-//! service is counted in the route's ledger here.
+//! A trie finds the routes of a topic. A connection opens a [`RouteLink`] to a route when it first
+//! publishes to it, and polls only the links that have unfinished messages.
 
+mod link;
+
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
-use weida_bridge::{
-    DeliveryClass, DropCause, Envelope, FabricError, Ledger, Outcome, Pattern, RetainPolicy,
-    RouteId, RouteService, SessionRef,
-};
-use weida_core::Topic;
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, timeout_at};
+use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
 
-use super::headers::{self, Crossing};
-use super::lanes::{self, Door, Lanes, Parked};
-use super::names::LastName;
-use super::replies::{self, Replies};
-use super::settle::{Wanted, refusal};
-use crate::codec::{Publish, QoS, ReasonCode, TopicName};
+use self::link::{Requester, RouteLink};
+use super::headers;
+use super::names::MQTT;
+use super::replies::Replies;
+use super::settle::refusal;
+use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
 use crate::io::{Intake, Intakes, Offered, RefusedPublish, Verdict};
 use crate::metrics::{Cause, ListenerMetrics, Op};
-use crate::router::{Message, Publication, Router};
+use crate::router::{Router, Trie};
 use crate::session::Attachment;
 
-/// The routes of one listener.
+/// A route that starts at a listener.
+#[derive(Debug)]
+pub(crate) struct RouteSource {
+    pub(crate) config: IngressRoute,
+    /// Forked for each connection that uses the route.
+    pub(crate) handle: SourceHandle,
+}
+
+/// The routes that start at one listener.
 #[derive(Debug)]
 pub(crate) struct IngressRoutes {
-    pub(crate) doors: Vec<Arc<RouteDoor>>,
-    pub(crate) replies: Arc<Replies>,
-    pub(crate) router: Arc<Router>,
-    pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) tenant: Option<Box<str>>,
-    pub(crate) qos0_block: std::time::Duration,
+    routes: Vec<Arc<RouteSource>>,
+    /// Indices into `routes`, by filter.
+    filters: Trie<usize>,
+    replies: Arc<Replies>,
+    router: Arc<Router>,
+    metrics: Arc<ListenerMetrics>,
+    qos0_block: Duration,
 }
 
-/// One route and the service behind it.
-#[derive(Debug)]
-pub(crate) struct RouteDoor {
-    config: IngressRoute,
-    /// Cloned once per session that uses it.
-    service: RouteService,
-    ledger: Arc<Ledger>,
-    pending_replies: Arc<Semaphore>,
-}
-
-impl RouteDoor {
-    /// `before`: the same route under an earlier configuration. Requests that it has open count here too.
+impl IngressRoutes {
     pub(crate) fn new(
-        config: IngressRoute,
-        service: RouteService,
-        ledger: Arc<Ledger>,
-        before: Option<&Self>,
+        routes: Vec<RouteSource>,
+        replies: Arc<Replies>,
+        router: Arc<Router>,
+        metrics: Arc<ListenerMetrics>,
+        qos0_block: Duration,
     ) -> Self {
-        let permits = config.max_pending_replies.min(Semaphore::MAX_PERMITS);
-        let before =
-            before.filter(|it| it.config.max_pending_replies == config.max_pending_replies);
-        let pending_replies = before.map_or_else(
-            || Arc::new(Semaphore::new(permits)),
-            |it| Arc::clone(&it.pending_replies),
-        );
-        Self {
-            config,
-            service,
-            ledger,
-            pending_replies,
+        let mut filters = Trie::default();
+        for (index, route) in routes.iter().enumerate() {
+            filters.insert(route.config.filter.as_bytes(), index as u64, index);
         }
-    }
-
-    pub(crate) const fn id(&self) -> &RouteId {
-        &self.config.route.id
-    }
-}
-
-impl Door for RouteDoor {
-    fn service(&self) -> &RouteService {
-        &self.service
-    }
-
-    fn ledger(&self) -> &Arc<Ledger> {
-        &self.ledger
-    }
-
-    fn wanted(&self) -> Wanted {
-        Wanted {
-            ack_on: self.config.route.ack_on,
-            hold_unroutable: self.config.hold_unroutable,
-            lets_go: self.config.route.delivery == DeliveryClass::AtMostOnce,
+        Self {
+            routes: routes.into_iter().map(Arc::new).collect(),
+            filters,
+            replies,
+            router,
+            metrics,
+            qos0_block,
         }
     }
 }
@@ -99,188 +74,129 @@ impl Intakes for IngressRoutes {
 
     fn open(self: &Arc<Self>, attached: &Arc<Attachment>) -> SessionIntake {
         SessionIntake {
-            lanes: Lanes::new(self.doors.iter().cloned(), self.qos0_block),
-            mapped: self.doors.iter().map(|_| LastName::default()).collect(),
             routes: Arc::clone(self),
             attached: Arc::clone(attached),
+            links: None,
         }
     }
 
     fn renew(self: &Arc<Self>, intake: &mut SessionIntake) {
-        let doors = self.doors.iter().cloned();
-        intake.lanes.renew(doors, |old, new| old.id() == new.id());
-        intake.mapped = self.doors.iter().map(|_| LastName::default()).collect();
         intake.routes = Arc::clone(self);
+        let Some(links) = &mut intake.links else {
+            return;
+        };
+        links.topic = None;
+        links.idle = FxHashMap::default();
+        for link in &mut links.busy {
+            link.succeed(&self.routes);
+        }
     }
 }
 
-/// What one session has on its way into routes.
+/// The messages that one connection has on their way through routes.
 pub(crate) struct SessionIntake {
     routes: Arc<IngressRoutes>,
     attached: Arc<Attachment>,
-    lanes: Lanes<RouteDoor, Requester>,
-    /// Per route.
-    mapped: Vec<LastName>,
+    /// `None` until the client publishes to a route.
+    links: Option<Box<Links>>,
 }
 
-/// Where the answer of a request goes.
-struct Requester {
-    topic: TopicName,
-    correlation: Option<Bytes>,
-    qos: QoS,
-    router: Arc<Router>,
-    _pending: OwnedSemaphorePermit,
+#[derive(Default)]
+struct Links {
+    /// The last topic that matched a route.
+    topic: Option<Topic>,
+    /// The indices of the routes that `topic` matches.
+    matches: Vec<usize>,
+    busy: Vec<RouteLink>,
+    /// By route index.
+    idle: FxHashMap<usize, RouteLink>,
+    /// Verdicts that did not have to wait for a route.
+    ready: Vec<(u64, Verdict)>,
+    /// Totals over `busy`, as of the last poll.
+    backlog_bytes: usize,
+    qos0_deadline: Option<Instant>,
+    qos0_full: bool,
 }
 
-/// Why a publish does not enter a route that it matched.
-enum NotEntered {
-    /// The route leaves retained messages out.
-    Filtered,
-    /// Nobody is told: QoS 0 promises nothing.
-    Full,
-    /// Its publisher is told, if it asked.
-    Refused(RefusedPublish),
-}
-
-impl NotEntered {
-    /// As the route's ledger counts it.
-    fn outcome(&self) -> Outcome {
-        Outcome::Dropped(match self {
-            Self::Filtered => return Outcome::Filtered,
-            Self::Full => DropCause::QueueFull,
-            Self::Refused(refused) => match refused.cause {
-                Cause::NotAuthorized => DropCause::NotAuthorized,
-                Cause::BadName => DropCause::BadName,
-                Cause::NameTooLong => DropCause::NameTooLong,
-                Cause::MetaTooLarge => DropCause::MetaTooLarge,
-                _ => DropCause::QueueFull,
-            },
+impl Links {
+    /// Returns the position in `busy` of the link to a route, and opens the link if necessary.
+    fn activate(&mut self, routes: &IngressRoutes, index: usize) -> usize {
+        let position = self.busy.iter().position(|link| link.index == Some(index));
+        position.unwrap_or_else(|| {
+            let idle = self.idle.remove(&index);
+            let open = || RouteLink::new(&routes.routes[index], index);
+            self.busy.push(idle.unwrap_or_else(open));
+            self.busy.len() - 1
         })
     }
 }
 
-impl lanes::Requester for Requester {
-    /// Publishes the answer, or the reason why there is none.
-    fn answer(self, result: &Result<Outcome, FabricError>) {
-        let topic = self.topic.clone();
-        let publish = replies::answer(result, self.topic, self.correlation, self.qos);
-        let make = move || Arc::new(Message::new(publish, Instant::now()));
-        self.router
-            .publish(topic.as_bytes(), Publication::default(), make);
+impl SessionIntake {
+    /// Calls `visit` for each route that matches `publish`. `visit` returns a verdict unless the
+    /// route reports one later.
+    fn for_each_route(
+        &mut self,
+        publish: &Publish,
+        serial: Option<u64>,
+        mut visit: impl FnMut(&mut RouteLink, Topic, &Attachment) -> Option<Verdict>,
+    ) {
+        if self.routes.routes.is_empty() {
+            return;
+        }
+        let name = publish.topic.as_bytes();
+        let last = self.links.as_ref().and_then(|links| links.topic.as_ref());
+        if last.is_none_or(|last| last.as_str().as_bytes() != name) {
+            let mut matched = false;
+            self.routes.filters.visit(name, |table| {
+                let links = self.links.get_or_insert_default();
+                if !std::mem::replace(&mut matched, true) {
+                    links.topic = Some(Topic::new(&MQTT, publish.topic.as_str()));
+                    links.matches.clear();
+                }
+                links.matches.extend(table.iter().map(|(_, index)| *index));
+            });
+            if !matched {
+                return;
+            }
+        }
+        let Some(links) = &mut self.links else { return };
+        for at in 0..links.matches.len() {
+            let position = links.activate(&self.routes, links.matches[at]);
+            let Some(topic) = links.topic.clone() else {
+                return;
+            };
+            let verdict = visit(&mut links.busy[position], topic, &self.attached);
+            links.qos0_full |= links.busy[position].blocks_reading();
+            links.ready.extend(serial.zip(verdict));
+        }
+    }
+
+    fn busy(&mut self) -> &mut [RouteLink] {
+        self.links.as_mut().map_or(&mut [], |links| &mut links.busy)
     }
 }
 
-impl SessionIntake {
-    /// Builds the envelope of one route, or says why this publish may not enter it.
-    fn envelope(
-        &mut self,
-        at: usize,
-        publish: &Publish,
-        qos0: bool,
-        now: Instant,
-    ) -> Result<Envelope, RefusedPublish> {
-        let routes = &self.routes;
-        let route = &routes.doors[at].config;
-        let id = route.route.id.clone();
-        let mut envelope = Envelope::new(id, Topic::default(), publish.payload.clone(), now);
-        let key = self.attached.session().key();
-        let labels = [
-            ("gateway.principal", key.principal.as_str()),
-            ("mqtt.client-id", &key.foreign_id),
-        ];
-        let crossing = Crossing {
-            message: &publish.properties.message,
-            qos: publish.qos,
-            rpc: route.route.pattern == Pattern::Request,
-            retained: publish.retain && route.route.retain == RetainPolicy::AsPublished,
-            labels: if route.route.labels { &labels } else { &[] },
-            drop_meta: &route.drop_meta,
-        };
-        let too_large = refusal(ReasonCode::QuotaExceeded, Cause::MetaTooLarge);
-        crossing.fill(&mut envelope).map_err(|_| too_large)?;
-        envelope.at_most_once = qos0;
-        envelope.source_repeats = !qos0;
-        envelope.session = Some(Arc::<SessionRef>::clone(self.attached.shown()));
-        envelope.topic = self.mapped[at].map(
-            &route.route,
-            route.filter.as_str(),
-            &publish.topic,
-            &envelope.meta,
-            key.principal.user_name(),
-            routes.tenant.as_deref(),
-        )?;
-        Ok(envelope)
+/// Validates the Response Topic of a request. The gateway must not publish a reply where the
+/// client itself may not publish.
+fn requester(publish: &Publish, client: &Attachment) -> Result<Requester, RefusedPublish> {
+    let Some(topic) = &publish.properties.message.response_topic else {
+        let refused = refusal(ReasonCode::TopicNameInvalid, Cause::BadName);
+        return Err(refused.because(
+            "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply",
+        ));
+    };
+    if !client.access().may_be_answered(topic) {
+        return Err(refusal(ReasonCode::NotAuthorized, Cause::NotAuthorized));
     }
-
-    /// The answer address of a request, judged: the gateway must not publish for a client where
-    /// the client itself may not.
-    fn requester(&self, at: usize, publish: &Publish) -> Result<Option<Requester>, RefusedPublish> {
-        let door = &self.routes.doors[at];
-        if door.config.route.pattern != Pattern::Request {
-            return Ok(None);
-        }
-        let message = &publish.properties.message;
-        let Some(topic) = &message.response_topic else {
-            let refused = refusal(ReasonCode::TopicNameInvalid, Cause::BadName);
-            return Err(refused.because(
-                "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply",
-            ));
-        };
-        if !self.attached.access().may_be_answered(topic) {
-            return Err(refusal(ReasonCode::NotAuthorized, Cause::NotAuthorized));
-        }
-        let pending = Arc::clone(&door.pending_replies).try_acquire_owned();
-        let pending = pending.map_err(|_| refusal(ReasonCode::QuotaExceeded, Cause::Limit))?;
-        Ok(Some(Requester {
-            topic: topic.detached(),
-            correlation: message
-                .correlation_data
-                .as_ref()
-                .map(|d| Bytes::copy_from_slice(d)),
-            qos: publish.qos,
-            router: Arc::clone(&self.routes.router),
-            _pending: pending,
-        }))
-    }
-
-    fn offer_one(
-        &mut self,
-        at: usize,
-        publish: &Publish,
-        serial: Option<u64>,
-        now: Instant,
-    ) -> Result<(), NotEntered> {
-        let route = &self.routes.doors[at].config;
-        if publish.retain && route.route.retain == RetainPolicy::NeverForward {
-            return Err(NotEntered::Filtered);
-        }
-        let cap = QoS::from_bits(route.qos_cap).unwrap_or(QoS::ExactlyOnce);
-        let qos0 = publish.qos.min(cap) == QoS::AtMostOnce;
-        if qos0 && self.lanes.is_shut(at, now) {
-            return Err(NotEntered::Full);
-        }
-        let requester = self.requester(at, publish).map_err(NotEntered::Refused)?;
-        let envelope = self
-            .envelope(at, publish, qos0, now)
-            .map_err(NotEntered::Refused)?;
-        let parked = Parked {
-            envelope,
-            serial,
-            qos0,
-            requester,
-        };
-        self.lanes.park(at, parked);
-        Ok(())
-    }
+    Ok(Requester::new(topic, publish))
 }
 
 impl Intake for SessionIntake {
-    fn admit(&mut self, publish: &mut Publish) -> Result<(), RefusedPublish> {
+    fn admit(&mut self, publish: &mut Publish) {
         if let Some(message) = publish.properties.message.present() {
-            let removed = headers::remove_reserved(&mut message.user_properties);
+            let removed = headers::remove_untrusted(&mut message.user_properties);
             self.routes.metrics.reserved_meta_removed.add(removed);
         }
-        Ok(())
     }
 
     fn admit_reply(&mut self, publish: &Publish) -> Verdict {
@@ -293,73 +209,118 @@ impl Intake for SessionIntake {
 
     fn offer(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> Offered {
         let mut offered = Offered::default();
-        for at in 0..self.lanes.len() {
-            if !self.routes.doors[at].config.filter.matches(&publish.topic) {
-                continue;
-            }
-            let Err(turned) = self.offer_one(at, publish, serial, now) else {
+        self.for_each_route(publish, serial, |link, topic, client| {
+            let (route, bytes) = (link.route(), publish.payload.len());
+            if publish.retain && route.retain == RetainPolicy::NeverForward {
+                link.discard(bytes, &Outcome::Filtered);
                 offered.taken += 1;
-                continue;
-            };
-            let door = &self.routes.doors[at];
-            let life = door.ledger.born(publish.payload.len());
-            life.end(&turned.outcome());
-            let metrics = &self.routes.metrics;
-            let verdict = match turned {
-                NotEntered::Filtered => {
+                return Some(Verdict::Done);
+            }
+            let request = route.is_request.then(|| requester(publish, client));
+            match request.transpose() {
+                Ok(requester) => {
                     offered.taken += 1;
-                    Verdict::Done
+                    link.push(publish, topic, client, serial, requester, now)
                 }
-                NotEntered::Full => {
-                    offered.dropped += 1;
-                    metrics.refused(Op::Publish, Cause::Limit).add(1);
-                    Verdict::Done
-                }
-                NotEntered::Refused(refused) => {
+                Err(refused) => {
+                    let cause = match refused.cause {
+                        Cause::NotAuthorized => DropCause::NotAuthorized,
+                        _ => DropCause::BadName,
+                    };
+                    link.discard(bytes, &Outcome::Dropped(cause));
                     offered.refused += 1;
                     offered.why.get_or_insert(refused);
-                    if serial.is_none() {
-                        metrics.refused(Op::Publish, refused.cause).add(1);
-                    }
-                    Verdict::Refused(refused)
+                    Some(Verdict::Refused(refused))
                 }
-            };
-            self.lanes.settle(serial, verdict);
+            }
+        });
+        if let (Some(refused), None) = (offered.why, serial) {
+            let metrics = &self.routes.metrics;
+            metrics.refused(Op::Publish, refused.cause).add(1);
         }
         offered
     }
 
-    fn poll_settled(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Verdict)> {
-        self.lanes.poll_settled(cx)
+    fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
+        let mut routes = 0;
+        self.for_each_route(publish, serial, |link, topic, client| {
+            link.reject_too_large(publish, topic, client, serial, now);
+            routes += 1;
+            None
+        });
+        routes
+    }
+
+    fn poll_settled(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        mut settled: impl FnMut(u64, Verdict),
+    ) {
+        let Some(links) = self.links.as_deref_mut() else {
+            return;
+        };
+        for (serial, verdict) in links.ready.drain(..) {
+            settled(serial, verdict);
+        }
+        (links.backlog_bytes, links.qos0_deadline, links.qos0_full) = (0, None, false);
+        let routes = &*self.routes;
+        let finished = links.busy.extract_if(.., |link| {
+            link.poll(cx, routes, now, &mut settled);
+            links.backlog_bytes += link.backlog_bytes();
+            links.qos0_full |= link.blocks_reading();
+            let deadlines = [links.qos0_deadline, link.qos0_deadline()];
+            links.qos0_deadline = deadlines.into_iter().flatten().min();
+            link.unfinished() == 0
+        });
+        for link in finished {
+            if let Some(index) = link.index {
+                links.idle.insert(index, link);
+            }
+        }
     }
 
     fn give_up_at(&self) -> Option<Instant> {
-        self.lanes.give_up_at()
+        self.links.as_ref()?.qos0_deadline
     }
 
     fn is_full(&self) -> bool {
-        self.lanes.is_full()
+        self.links.as_ref().is_some_and(|links| links.qos0_full)
     }
 
     fn parked_bytes(&self) -> usize {
-        self.lanes.parked_bytes()
+        self.links.as_ref().map_or(0, |links| links.backlog_bytes)
     }
 
-    fn give_up_waiting(&mut self, now: Instant) {
-        let given_up = self.lanes.give_up_waiting(now);
-        let metrics = &self.routes.metrics;
-        metrics.refused(Op::Publish, Cause::Limit).add(given_up);
+    fn flush(&mut self, settled: impl FnMut(u64, Verdict)) {
+        let mut cx = Context::from_waker(Waker::noop());
+        self.poll_settled(&mut cx, Instant::now(), settled);
     }
 
     fn abandon(&mut self) {
-        self.lanes.abandon();
+        self.busy().iter_mut().for_each(RouteLink::abandon);
     }
 
     fn awaited(&self) -> u32 {
-        u32::try_from(self.lanes.awaited()).unwrap_or(u32::MAX)
+        let links = self.links.iter().flat_map(|links| &links.busy);
+        u32::try_from(links.map(RouteLink::unfinished).sum::<usize>()).unwrap_or(u32::MAX)
     }
 
-    async fn finish(self, settled: impl FnMut(u64, Verdict) + Send) {
-        self.lanes.finish(settled).await;
+    async fn finish(mut self, mut settled: impl FnMut(u64, Verdict) + Send) {
+        let mut drain = async |intake: &mut Self| {
+            poll_fn(|cx| {
+                intake.poll_settled(cx, Instant::now(), &mut settled);
+                match intake.is_idle() {
+                    true => Poll::Ready(()),
+                    false => Poll::Pending,
+                }
+            })
+            .await;
+        };
+        let deadline = Instant::now() + self.routes.qos0_block;
+        if timeout_at(deadline, drain(&mut self)).await.is_err() {
+            self.busy().iter_mut().for_each(RouteLink::drop_qos0);
+            drain(&mut self).await;
+        }
     }
 }

@@ -1,13 +1,9 @@
 //! How MQTT spells names, and which header names no client may use. [mqtt 10] [gateway 8.3]
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Captures, Meta, NameError, ReservedNames, Route, Space};
-use weida_core::Topic;
+use weida_bridge::{ReservedNames, Space, Topic};
 
-use super::settle::refusal;
-use crate::codec::{ReasonCode, TopicName};
-use crate::io::RefusedPublish;
-use crate::metrics::Cause;
+use crate::codec::TopicName;
 
 /// MQTT topic names: levels at `/`, wildcards `+` and final `#`, never empty.
 ///
@@ -30,7 +26,7 @@ pub const MQTT: Space = Space::new('/')
 /// and the response topics of gateways at a broker.
 pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
-/// The mark that is read on every input and may therefore stay.
+/// The loop mark.
 pub(crate) const VIA: &str = "weida-via";
 /// How all names begin that only a gateway writes.
 pub(crate) const OWN: &str = "weida-";
@@ -44,41 +40,16 @@ pub(super) fn is_forged(name: &str) -> bool {
     name != VIA && is_reserved(name, Toward::Weida)
 }
 
-/// The last name that one route mapped for one source: sources publish to few topics.
+/// The last topic of a source, so that a run of messages on one topic shares one allocation.
 #[derive(Debug, Default)]
-pub(super) struct LastName(Option<(TopicName, Topic)>);
+pub(super) struct TopicCache(Option<Topic>);
 
-impl LastName {
-    /// The weida topic of `name`, by the route's template; `filter` is what its wildcards refer to.
-    pub(super) fn map(
-        &mut self,
-        route: &Route,
-        filter: &str,
-        name: &TopicName,
-        meta: &Meta,
-        user: Option<&str>,
-        tenant: Option<&str>,
-    ) -> Result<Topic, RefusedPublish> {
-        if let Some((_, topic)) = self.0.as_ref().filter(|(known, _)| known == name) {
-            return Ok(topic.clone());
+impl TopicCache {
+    pub(super) fn get(&mut self, name: &TopicName) -> Topic {
+        match &self.0 {
+            Some(last) if last.as_str().as_bytes() == name.as_bytes() => last.clone(),
+            _ => self.0.insert(Topic::new(&MQTT, name.as_str())).clone(),
         }
-        let captures = Captures::new(&MQTT, filter, name.as_str())
-            .meta(meta)
-            .user(user)
-            .tenant(tenant);
-        let mapped = route.topic.render(&captures).map_err(|error| {
-            let cause = match error {
-                NameError::TooLong { .. } => Cause::NameTooLong,
-                _ => Cause::BadName,
-            };
-            refusal(ReasonCode::TopicNameInvalid, cause)
-        })?;
-        let topic = Topic::new(mapped)
-            .map_err(|_| refusal(ReasonCode::TopicNameInvalid, Cause::NameTooLong))?;
-        // What the name is made of besides the topic differs from message to message.
-        let lasts = !route.topic.as_str().contains("{meta.");
-        self.0 = lasts.then(|| (name.detached(), topic.clone()));
-        Ok(topic)
     }
 }
 

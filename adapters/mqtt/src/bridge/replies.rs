@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tracing::debug;
-use weida_bridge::{FabricError, GatewayId, NoAnswer, Outcome, Reply};
+use weida_bridge::{GatewayId, NoAnswer, Outcome, Reply};
 
 use super::headers::{error, from_reply, to_reply};
 use super::settle::refused;
@@ -17,7 +17,7 @@ use crate::codec::{MessageProperties, Publish, PublishProperties, QoS, ReasonCod
 use crate::io::Verdict;
 use crate::metrics::{Cause, Counter};
 
-/// Open requests of one listener group; each egress route bounds its own.
+/// Open requests of one listener group; each route bounds its own.
 #[derive(Debug)]
 pub(crate) struct Replies {
     prefix: String,
@@ -42,13 +42,13 @@ pub(super) struct Address {
 
 /// The publish that answers a request of an MQTT client, or says why there is no answer.
 pub(super) fn answer(
-    result: &Result<Outcome, FabricError>,
+    outcome: &Outcome,
     topic: TopicName,
     correlation: Option<Bytes>,
     qos: QoS,
 ) -> Publish {
-    let (message, payload) = match result {
-        Ok(Outcome::Reply(reply)) => {
+    let (message, payload) = match outcome {
+        Outcome::Reply(reply) => {
             let spelled = from_reply(reply);
             if spelled.left_out > 0 {
                 let left_out = spelled.left_out;
@@ -81,20 +81,10 @@ pub(super) fn answer(
 impl Replies {
     /// Answers of a listener group's clients.
     pub(crate) fn new(gateway: GatewayId) -> Self {
-        Self::below(format!("$reply/{gateway}/"))
-    }
-
-    /// Answers that come below `prefix`.
-    pub(super) fn below(prefix: String) -> Self {
         Self {
-            prefix,
+            prefix: format!("$reply/{gateway}/"),
             open: Mutex::default(),
         }
-    }
-
-    /// Whether answers come there.
-    pub(super) fn owns(&self, topic: &TopicName) -> bool {
-        topic.as_str().starts_with(&self.prefix)
     }
 
     /// Publishes a request and opens its answer. `publish` is given the address and returns the

@@ -1,361 +1,408 @@
-//! Messages from routes to an existing broker, and what its answers mean to weida. [mqtt 13: outbound] [reconciled 3]
+//! Takes messages from the routes that write to an external broker, and reports their outcomes.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::Stream;
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::oneshot;
+use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
-use tracing::debug;
-use weida_bridge::fabric::Settle;
 use weida_bridge::{
-    AckOn, Deliveries, Delivery, DeliveryClass, DropCause, Outcome, Pattern, Reach, Refusal,
-    RouteId,
+    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
+    Reason, Refusal, Reply, RouteId, SinkHandle, Via,
 };
 
-use super::asking::{Question, Waiting};
-use super::egress::Outgoing;
-use super::replies::Replies;
-use crate::client::{BrokerSink, Fate, Owed};
+use super::asking::{NEEDS_MQTT_5, RequestToken, Requests};
+use super::outgoing::{Limits, Outgoing};
+use crate::client::BrokerSink;
 use crate::codec::{Publish, QoS, ReasonCode};
-use crate::config::ReplyMode;
 use crate::router::seconds_left;
 use crate::state::Granted;
 
-/// One route that writes to the broker.
-pub(crate) struct Sink {
-    config: BrokerSink,
-    deliveries: Deliveries,
-    /// The QoS that this connection allows; none while nothing may go.
-    qos: Option<QoS>,
-    /// Whether this broker keeps retained messages.
-    retains: bool,
-    replies: Arc<Replies>,
-    /// Requests that wait for their answer.
-    waiting: FuturesUnordered<Waiting>,
-    /// The route has another sink now, or none: this one finishes what it was given.
-    retired: bool,
-    /// Nothing more will come.
-    over: bool,
+/// The most messages that one route sends before the next route has its turn.
+const MAX_BATCH: usize = 128;
+/// How long a request waits for its reply if it has no deadline.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Remembers that a route woke the connection's task, so that idle routes are not polled.
+#[derive(Default)]
+struct Wakeup {
+    is_idle: AtomicBool,
+    task: AtomicWaker,
 }
 
-pub(super) const NO_REQUESTS: &str =
-    "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_idle.store(false, Ordering::SeqCst);
+        self.task.wake();
+    }
+}
+
+/// One route that writes to the broker.
+pub(super) struct Sink {
+    config: BrokerSink,
+    handle: SinkHandle,
+    outgoing: Outgoing,
+    wakeup: Arc<Wakeup>,
+    waker: Waker,
+    /// The QoS on this connection. `None` while the route cannot send.
+    qos: Option<QoS>,
+    /// Outcomes that have not been reported to the route.
+    results: Vec<(DeliveryId, Outcome)>,
+    /// Whether the route has been closed or has another sink.
+    is_closed: bool,
+}
 
 impl Sink {
-    pub(super) fn new(config: BrokerSink, deliveries: Deliveries, replies: &Arc<Replies>) -> Self {
+    pub(super) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
+        let wakeup = Arc::<Wakeup>::default();
         Self {
-            replies: Arc::clone(replies),
-            waiting: FuturesUnordered::new(),
+            outgoing: Outgoing::new(config.route.clone(), config.retain),
             config,
-            deliveries,
+            handle,
+            waker: Arc::clone(&wakeup).into(),
+            wakeup,
             qos: None,
-            retains: false,
-            retired: false,
-            over: false,
+            results: Vec::new(),
+            is_closed: false,
         }
     }
 
-    pub(super) const fn is_retired(&self) -> bool {
-        self.retired
-    }
-
-    pub(super) const fn route(&self) -> &RouteId {
-        &self.config.route.id
-    }
-
-    /// Whether requesters get the answers of the broker's clients.
-    pub(super) fn is_asking(config: &BrokerSink) -> bool {
-        config.route.pattern == Pattern::Reply && config.reply == ReplyMode::ResponseTopic
-    }
-
-    pub(super) fn asks(&self) -> bool {
-        Self::is_asking(&self.config)
-    }
-
-    /// Whether this broker takes what the route sends.
-    pub(super) fn opened(&mut self, granted: &Granted, lower_qos: bool) -> Reach {
+    /// Returns the QoS to use with this broker, or why the route cannot use it.
+    fn negotiate(&self, granted: &Granted, may_lower_qos: bool) -> Result<QoS, &'static str> {
         let wanted = QoS::from_bits(self.config.qos).unwrap_or_default();
-        let qos = wanted.min(granted.max_qos);
-        let reach = if self.asks() && !granted.version.is_v5() {
-            Reach::Broken(NO_REQUESTS)
+        if self.config.awaits_replies() && !granted.version.is_v5() {
+            Err(NEEDS_MQTT_5)
         } else if self.config.retain && !granted.retain {
-            Reach::Broken("the broker does not support retained messages; remove to.retain")
-        } else if qos < wanted && !lower_qos {
-            Reach::Broken(
+            Err("the broker does not support retained messages; remove to.retain")
+        } else if wanted > granted.max_qos && !may_lower_qos {
+            Err(
                 "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
             )
         } else {
-            Reach::Here
-        };
-        self.qos = (reach == Reach::Here).then_some(qos);
-        self.retains = granted.retain;
-        reach
-    }
-
-    pub(super) fn close(&mut self) {
-        self.qos = None;
-    }
-
-    pub(super) fn stop(&mut self) {
-        self.deliveries.close();
-    }
-
-    /// What a message from weida becomes, or what became of it at once.
-    fn publish(&self, delivery: Delivery, qos: QoS, now: Instant) -> Option<(Publish, Delivered)> {
-        let route = &self.config.route;
-        let (envelope, settle) = delivery.into_parts();
-        if settle.is_abandoned() {
-            return None;
+            Ok(wanted.min(granted.max_qos))
         }
-        let outgoing = Outgoing {
-            route,
-            filter: &self.config.filter,
-            tenant: None,
-            max_message_bytes: route.max_message_bytes,
-            retain: self.config.retain,
-            retains: self.retains,
-            qos,
-        };
-        match outgoing.publish(&envelope, now) {
-            Ok(publish) if self.asks() => self.ask(publish, settle, now),
-            Ok(publish) => {
-                let delivered = Delivered {
-                    failed: None,
-                    settle: Some(settle),
-                    on_sent: route.ack_on == AckOn::Sent || qos == QoS::AtMostOnce,
-                    only_here: route.delivery == DeliveryClass::AtLeastOnce
-                        && !envelope.source_repeats,
-                    expires_at: envelope.expires_at,
-                };
-                Some((publish, delivered))
-            }
-            Err(outcome) => {
-                debug!(route = %route.id, ?outcome, "failed to publish message");
-                settle.settle(outcome);
-                None
-            }
+    }
+
+    fn set_qos(&mut self, qos: Result<QoS, &'static str>) {
+        self.qos = qos.ok();
+        self.handle.set_state(match qos {
+            Ok(_) => ConnectionState::Connected,
+            Err(why) => ConnectionState::Failed(why.into()),
+        });
+    }
+
+    fn receive(&mut self, cx: &Context<'_>, batch: &mut Vec<Delivery>, max: usize) {
+        if self.is_closed || self.wakeup.is_idle.load(Ordering::SeqCst) {
+            return;
+        }
+        self.wakeup.task.register(cx.waker());
+        self.wakeup.is_idle.store(true, Ordering::SeqCst);
+        let mut cx = Context::from_waker(&self.waker);
+        if let Poll::Ready(count) = self.handle.poll_recv_many(&mut cx, batch, max) {
+            self.is_closed = count.is_none();
+            self.wakeup.is_idle.store(false, Ordering::SeqCst);
         }
     }
 }
 
-impl Sink {
-    /// Publishes a request; its answer is waited for here.
-    fn ask(
-        &self,
-        mut publish: Publish,
-        settle: Settle,
-        now: Instant,
-    ) -> Option<(Publish, Delivered)> {
-        let bound = self.config.route.timeout.unwrap_or(ANSWER);
-        let until = settle
-            .deadline()
-            .map_or(now + bound, |at| at.min(now + bound));
-        // Whoever subscribes later could not answer any more.
-        publish.retain = false;
-        publish.properties.message.message_expiry_secs = Some(seconds_left(until, now));
-        let opened = Question::open(&mut publish, settle, until, &self.replies);
-        let (question, failed) = opened?;
-        self.waiting.push(Box::pin(question.settled()));
-        let delivered = Delivered {
-            settle: None,
-            failed: Some(failed),
-            on_sent: false,
-            only_here: false,
-            expires_at: Some(until),
-        };
-        Some((publish, delivered))
+/// A delivery that the connection has taken. It must be passed to [`Sinks::complete`].
+#[derive(Debug)]
+pub(crate) struct PendingDelivery {
+    /// An index into [`Sinks::sinks`], which does not change during a connection.
+    sink: usize,
+    delivery: Delivery,
+    request: Option<RequestToken>,
+    /// Whether PUBACK with reason 0x10 means that the message was not delivered.
+    needs_subscriber: bool,
+    /// Whether the route is at-least-once.
+    pub(crate) is_reliable: bool,
+}
+
+impl PendingDelivery {
+    /// Returns whether the message would be lost if the process ended now.
+    pub(crate) fn is_only_copy(&self) -> bool {
+        self.is_reliable && !self.delivery.envelope.redeliverable
+    }
+
+    pub(crate) fn message_id(&self) -> MessageId {
+        self.delivery.envelope.id
+    }
+
+    pub(crate) fn via(&self) -> &Via {
+        &self.delivery.envelope.via
+    }
+
+    /// Returns the topic that the message had at its source.
+    pub(crate) fn topic(&self) -> &str {
+        self.delivery.envelope.topic.as_str()
+    }
+
+    /// Returns whether both must reach the broker in order.
+    pub(crate) const fn has_key_of(&self, other: &Self) -> bool {
+        self.sink == other.sink && self.delivery.key == other.delivery.key
+    }
+
+    /// Returns the outcome for the reason code of a PUBACK or PUBREC.
+    pub(crate) fn outcome(&self, reason: ReasonCode) -> Outcome {
+        match reason {
+            ReasonCode::NoMatchingSubscribers if self.needs_subscriber => {
+                Outcome::Dropped(DropCause::NoSubscriber)
+            }
+            reason => outcome_of(reason),
+        }
     }
 }
 
-/// How long a request waits where its route does not say so.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Maps the reason code of a PUBACK or PUBREC (MQTT 5.0 §3.4.2.1).
+pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
+    match reason {
+        reason if !reason.is_error() => Outcome::Receipt,
+        ReasonCode::NotAuthorized => Outcome::Dropped(DropCause::NotAuthorized),
+        ReasonCode::PacketTooLarge => Outcome::Refused(Refusal::TooLarge),
+        ReasonCode::ImplementationSpecificError
+        | ReasonCode::TopicNameInvalid
+        | ReasonCode::PayloadFormatInvalid => Outcome::Refused(Refusal::Rejected),
+        _ => Outcome::Unavailable,
+    }
+}
 
-/// The routes that write to one connection; they take turns.
+/// The routes that write to one connection. They take turns.
 pub(crate) struct Sinks {
     sinks: Vec<Sink>,
-    next: usize,
-    /// Routes whose sink is that of the configuration before.
-    stay: Vec<RouteId>,
+    /// The sink that `batch` came from.
+    current: usize,
+    /// Deliveries that have not been sent, newest first.
+    batch: Vec<Delivery>,
+    /// The sinks that have unreported outcomes.
+    dirty: Vec<usize>,
+    retain_available: bool,
 }
 
 impl Sinks {
-    pub(super) const fn new(sinks: Vec<Sink>, stay: Vec<RouteId>) -> Self {
+    pub(super) const fn new(sinks: Vec<Sink>) -> Self {
         Self {
             sinks,
-            next: 0,
-            stay,
+            current: 0,
+            batch: Vec::new(),
+            dirty: Vec::new(),
+            retain_available: false,
         }
     }
 
-    /// A route that has no sink here.
-    pub(super) fn missing(&self) -> Option<&RouteId> {
-        self.stay.first()
-    }
-
-    /// Goes on with other routes.
+    /// Switches to another configuration. A previous sink works until its route closes it.
     pub(super) fn renew(&mut self, next: Self) {
-        for sink in &mut self.sinks {
-            sink.retired |= !next.stay.contains(sink.route());
-        }
         self.sinks.extend(next.sinks);
-        self.next = 0;
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Sink> {
-        self.sinks.iter_mut()
+    /// Prepares for a new connection.
+    pub(super) fn opened(&mut self, granted: &Granted, may_lower_qos: bool, has_requests: bool) {
+        // Dropping a handle would end its open requests.
+        self.sinks
+            .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
+        self.retain_available = granted.retain;
+        for sink in &mut self.sinks {
+            sink.set_qos(sink.negotiate(granted, may_lower_qos));
+        }
     }
 
-    pub(super) fn poll_next(
+    /// Reports the state to the routes that can use this connection.
+    pub(crate) fn set_state(&self, state: &ConnectionState) {
+        for sink in self.sinks.iter().filter(|sink| sink.qos.is_some()) {
+            sink.handle.set_state(state.clone());
+        }
+    }
+
+    /// Reports that there is no connection.
+    pub(super) fn closed(&mut self, state: &ConnectionState) {
+        for sink in &mut self.sinks {
+            sink.qos = None;
+            sink.handle.set_state(state.clone());
+        }
+    }
+
+    /// Stops or resumes the routes that need the subscription for replies.
+    pub(super) fn replies_subscribed(
         &mut self,
-        cx: &mut Context<'_>,
-        window: bool,
+        refusal: Option<&'static str>,
+        granted: &Granted,
+        may_lower_qos: bool,
+    ) {
+        for sink in &mut self.sinks {
+            if sink.config.awaits_replies() {
+                sink.set_qos(refusal.map_or_else(|| sink.negotiate(granted, may_lower_qos), Err));
+            }
+        }
+    }
+
+    pub(crate) fn route(&self, pending: &PendingDelivery) -> &RouteId {
+        &self.sinks[pending.sink].config.route.id
+    }
+
+    /// Returns the next message to send. `room` is the free part of the send window.
+    pub(super) fn next(
+        &mut self,
+        cx: &Context<'_>,
+        room: usize,
+        requests: &mut Requests,
         now: Instant,
-    ) -> Poll<(Publish, Delivered)> {
-        let is_done = |sink: &Sink| sink.retired && sink.over && sink.waiting.is_empty();
-        self.sinks.retain(|sink| !is_done(sink));
-        let count = self.sinks.len();
-        for turn in 0..count {
-            let at = (self.next + turn) % count;
-            let sink = &mut self.sinks[at];
-            while let Poll::Ready(Some(())) = sink.waiting.poll_next_unpin(cx) {}
-            if sink.waiting.len() >= sink.config.max_pending_replies {
-                continue;
+    ) -> Option<(Publish, PendingDelivery)> {
+        loop {
+            if self.batch.is_empty() {
+                self.receive(cx, room);
             }
-            let Some(qos) = sink.qos.filter(|qos| window || *qos == QoS::AtMostOnce) else {
+            let sink = self.sinks.get_mut(self.current)?;
+            if room == 0 && sink.qos > Some(QoS::AtMostOnce) {
+                return None;
+            }
+            let delivery = self.batch.pop()?;
+            let Some(qos) = sink.qos else {
+                sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
                 continue;
             };
-            while let Poll::Ready(next) = Pin::new(&mut sink.deliveries).poll_next(cx) {
-                let Some(delivery) = next else {
-                    sink.over = true;
-                    break;
-                };
-                if let Some(message) = sink.publish(delivery, qos, now) {
-                    self.next = at + 1;
-                    return Poll::Ready(message);
+            let route = &sink.config.route;
+            let limits = Limits {
+                qos,
+                max_message_bytes: route.max_message_bytes,
+                retain_available: self.retain_available,
+            };
+            let mut publish = match sink.outgoing.publish(&delivery.envelope, limits, now) {
+                Ok(publish) => publish,
+                Err((outcome, reason)) => {
+                    sink.handle.fail(delivery.id, outcome, reason);
+                    continue;
                 }
-            }
-        }
-        Poll::Pending
-    }
-}
-
-/// A message toward the broker, from weida's side.
-#[derive(Debug)]
-pub(crate) struct Delivered {
-    /// Taken when the outcome was said.
-    settle: Option<Settle>,
-    /// A request: hears that no answer will come.
-    failed: Option<oneshot::Sender<Outcome>>,
-    /// The route is satisfied as soon as it is on its way.
-    on_sent: bool,
-    /// The route promises arrival, and its source has given the message away.
-    only_here: bool,
-    expires_at: Option<Instant>,
-}
-
-impl Delivered {
-    /// An answer to a client of the broker: nobody hears what becomes of it.
-    pub(super) const fn answer() -> Self {
-        Self {
-            settle: None,
-            failed: None,
-            on_sent: false,
-            only_here: false,
-            expires_at: None,
-        }
-    }
-}
-
-impl Owed for Delivered {
-    fn is_only_here(&self) -> bool {
-        self.only_here
-    }
-
-    fn is_awaited(&self) -> bool {
-        self.settle.is_some()
-    }
-
-    fn is_over(&self, now: Instant) -> bool {
-        let abandoned = self.settle.as_ref().is_some_and(Settle::is_abandoned);
-        abandoned || self.expires_at.is_some_and(|at| at <= now)
-    }
-
-    fn written(&mut self) {
-        if self.on_sent
-            && let Some(settle) = self.settle.take()
-        {
-            settle.settle(Outcome::Fanned {
-                copies: 1,
-                dropped: 0,
+            };
+            let request = sink.config.awaits_replies().then(|| {
+                let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
+                // A later subscriber could not reply in time.
+                publish.retain = false;
+                publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
+                requests.open(&mut publish, sink.handle.completer(), delivery.id, deadline)
             });
+            let pending = PendingDelivery {
+                sink: self.current,
+                needs_subscriber: request.is_some()
+                    || (sink.config.needs_subscriber && !publish.retain),
+                is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+                delivery,
+                request,
+            };
+            return Some((publish, pending));
         }
     }
 
-    fn finished(self, fate: Fate) {
-        if let Some(failed) = self.failed {
-            let outcome = match fate {
-                // Nobody can answer, so nobody waits. [mqtt 11.4]
-                Fate::Answered(ReasonCode::NoMatchingSubscribers) => {
-                    Outcome::Dropped(DropCause::NoSubscriber)
-                }
-                Fate::Answered(reason) if !reason.is_error() => return,
-                Fate::Unknown => return,
-                fate => outcome(fate),
+    /// Fills the batch from the next route that has messages.
+    fn receive(&mut self, cx: &Context<'_>, room: usize) {
+        let count = self.sinks.len();
+        for index in (1..=count).map(|turn| (self.current + turn) % count) {
+            let sink = &mut self.sinks[index];
+            let max = match sink.qos {
+                None => 0,
+                Some(QoS::AtMostOnce) => MAX_BATCH,
+                Some(QoS::AtLeastOnce | QoS::ExactlyOnce) => room.min(MAX_BATCH),
             };
-            let _: Result<(), Outcome> = failed.send(outcome); // answered already, or given up
+            if max > 0 {
+                sink.receive(cx, &mut self.batch, max);
+            }
+            if !self.batch.is_empty() {
+                self.batch.reverse();
+                self.current = index;
+                return;
+            }
+        }
+    }
+
+    /// Records the outcome of a delivery. [`flush`](Self::flush) reports those without a reason.
+    pub(super) fn complete(
+        &mut self,
+        pending: &PendingDelivery,
+        mut outcome: Outcome,
+        reason: Option<Reason>,
+        requests: &mut Requests,
+    ) {
+        let sink = &mut self.sinks[pending.sink];
+        if sink.config.route.is_request {
+            match (outcome.reached(), pending.request) {
+                // The reply completes the delivery.
+                (Some(_), Some(_)) => return,
+                (Some(level), None) => outcome = confirmation(level),
+                (None, Some(token)) => drop(requests.close(token)),
+                (None, None) => {}
+            }
+        }
+        let id = pending.delivery.id;
+        match reason {
+            Some(reason) => sink.handle.fail(id, outcome, reason),
+            None => {
+                if sink.results.is_empty() {
+                    self.dirty.push(pending.sink);
+                }
+                sink.results.push((id, outcome));
+            }
+        }
+    }
+
+    /// Returns unsent deliveries to their route: all, or those that must not overtake `first`.
+    pub(crate) fn return_unsent(&mut self, first: Option<&PendingDelivery>) {
+        let Some(sink) = self.sinks.get(self.current) else {
             return;
+        };
+        let current = self.current;
+        let returned = self.batch.extract_if(.., |delivery| {
+            first.is_none_or(|first| first.sink == current && first.delivery.key == delivery.key)
+        });
+        let results: Vec<_> = returned
+            .map(|delivery| (delivery.id, Outcome::Unavailable))
+            .collect();
+        sink.handle.complete(results.into_iter().rev());
+    }
+
+    /// Reports the recorded outcomes to the routes.
+    pub(crate) fn flush(&mut self) {
+        for index in self.dirty.drain(..) {
+            let sink = &mut self.sinks[index];
+            sink.handle.complete(sink.results.drain(..));
         }
-        if let Some(settle) = self.settle {
-            settle.settle(outcome(fate));
-        }
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
+        self.batch.is_empty()
     }
 }
 
-/// What the end of a message at the broker means. [mqtt 13] [reconciled 3]
-fn outcome(fate: Fate) -> Outcome {
-    match fate {
-        Fate::Over => Outcome::Expired,
-        Fate::TooLarge => Outcome::Refused(Refusal::TooLarge),
-        Fate::Unsendable => Outcome::Dropped(DropCause::BadPayload),
-        Fate::Unknown => Outcome::Indeterminate,
-        Fate::Answered(reason) => match reason {
-            // 0x10 too: it has the message, and nobody asked it for one.
-            reason if !reason.is_error() => Outcome::Receipt,
-            ReasonCode::NotAuthorized => Outcome::Dropped(DropCause::NotAuthorized),
-            ReasonCode::ImplementationSpecificError
-            | ReasonCode::TopicNameInvalid
-            | ReasonCode::PayloadFormatInvalid => Outcome::Refused(Refusal::Rejected),
-            // Not now: the route tries again within its budget.
-            _ => Outcome::Refused(Refusal::LimitExceeded(None)),
-        },
-    }
+/// Returns the empty reply of a route that only confirms the publish to its requester.
+fn confirmation(level: Level) -> Outcome {
+    Outcome::Reply(Box::new(Reply {
+        achieved: Some(level),
+        ..Reply::default()
+    }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Permanent refusals end a message, others are tried again, and nobody listening is no failure.
     #[test]
-    fn mqtt_13_6_a_refusal_is_for_good_or_for_now() {
+    fn reason_codes_map_to_delivered_rejected_or_unavailable() {
         use ReasonCode as R;
         let rejected = Outcome::Refused(Refusal::Rejected);
-        let later = Outcome::Refused(Refusal::LimitExceeded(None));
         for (reason, expected) in [
             (R::Success, Outcome::Receipt),
             (R::NoMatchingSubscribers, Outcome::Receipt),
             (R::NotAuthorized, Outcome::Dropped(DropCause::NotAuthorized)),
+            (R::PacketTooLarge, Outcome::Refused(Refusal::TooLarge)),
             (R::TopicNameInvalid, rejected.clone()),
             (R::PayloadFormatInvalid, rejected.clone()),
             (R::ImplementationSpecificError, rejected),
-            (R::QuotaExceeded, later.clone()),
-            (R::UnspecifiedError, later),
+            (R::QuotaExceeded, Outcome::Unavailable),
+            (R::UnspecifiedError, Outcome::Unavailable),
         ] {
-            assert_eq!(outcome(Fate::Answered(reason)), expected, "{reason:?}");
+            assert_eq!(outcome_of(reason), expected, "{reason:?}");
         }
     }
 }

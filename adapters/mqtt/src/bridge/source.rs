@@ -1,332 +1,541 @@
-//! Messages of an existing broker into the routes that read it. [mqtt 13: inbound]
+//! Hands the messages of an external broker to the routes that read it.
+//!
+//! The routes of a connection share one socket and one ordered sequence of acknowledgements, so a
+//! route that cannot keep up must not hold its messages for long:
+//!
+//! | Message | While its route is full or paused |
+//! | --- | --- |
+//! | at-least-once, only subscription | stays unacknowledged, and the broker queues the rest |
+//! | at-least-once, several subscriptions | is parked in the route's spool and acknowledged |
+//! | at-most-once | suspends reading briefly, then waits in a bounded backlog, then is dropped |
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Context;
+use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
-    DeliveryClass, DropCause, Envelope, Ledger, Pattern, RetainPolicy, RouteId, RouteService,
-    SessionRef,
+    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome, Reason,
+    RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
 };
-use weida_core::Topic;
 
-use super::asking::{Asker, BROKER, Exchanges};
-use super::headers::{self, Crossing};
-use super::lanes::{Door, Lanes, Parked};
-use super::names::LastName;
-use super::settle::{Wanted, refusal};
-use crate::client::{Broker, BrokerMetrics, BrokerSource, QOS0_BLOCK};
-use crate::codec::{Publish, QoS, ReasonCode, SubscriptionId};
-use crate::io::{Intake, Offered, RefusedPublish, Verdict};
-use crate::metrics::Cause;
+use super::asking::{NEEDS_MQTT_5, Requester, Requests};
+use super::headers::{Crossing, HeaderCache};
+use super::names::{TopicCache, VIA};
+use crate::client::{Broker, BrokerSource, Disposition, Standing, subscription_id};
+use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
 
-/// Bytes of one connection that wait in front of full routes; what comes beyond them stays at the broker.
-const PARKED_BYTES: usize = 16 << 20;
+/// The largest backlog of a route, in bytes. Further messages stay at the broker.
+const MAX_BACKLOG_BYTES: usize = 16 << 20;
+/// The backlog, in messages and bytes, at which an at-most-once message suspends reading.
+const BLOCK_AT: (usize, usize) = (1024, 4 << 20);
+/// The backlog, in messages and bytes, at which an at-most-once message is dropped.
+const DROP_AT: (usize, usize) = (16_384, 8 << 20);
+/// How long at-most-once messages may suspend reading if their route has the connection to itself.
+const BLOCK_ALONE: Duration = Duration::from_secs(1);
+/// The same, if other routes use the connection.
+const BLOCK_SHARED: Duration = Duration::from_millis(250);
+
+/// A message from the broker.
+pub(crate) struct Incoming<'a> {
+    pub(crate) publish: &'a Publish,
+    /// `None` at QoS 0.
+    pub(crate) tag: Option<AckTag>,
+    /// The size of the payload, if it was too large to be read.
+    pub(crate) skipped_bytes: Option<usize>,
+    /// The loop marks of our own message, which MQTT 3.1.1 could not carry.
+    pub(crate) via: Option<Via>,
+    /// Whether an MQTT 3.1.1 broker sent this retained message only because we subscribed again.
+    pub(crate) is_resent_retained: bool,
+    pub(crate) now: Instant,
+}
+
+/// What the routes did with a message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Routed {
+    /// The number of routes that will report a result for the tag.
+    pub(crate) pending: u32,
+    /// The result of the other routes.
+    pub(crate) disposition: Disposition,
+    /// Whether a full route dropped it.
+    pub(crate) dropped: bool,
+}
+
+impl From<Disposition> for Routed {
+    fn from(disposition: Disposition) -> Self {
+        Self {
+            pending: 0,
+            disposition,
+            dropped: false,
+        }
+    }
+}
+
+/// How a route keeps up with at-most-once messages.
+///
+/// ```text
+/// Flowing -- BLOCK_AT --> Blocking -- timeout --> Lagging
+///    ^------------- backlog is empty ----'-----------'
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    Flowing,
+    Blocking { until: Instant },
+    Lagging,
+}
 
 /// One route that reads the broker.
-pub(crate) struct Source {
+pub(super) struct Source {
     config: BrokerSource,
-    service: RouteService,
-    ledger: Arc<Ledger>,
-    /// What its template's wildcards refer to: the filter without its share.
-    pattern: Box<str>,
-    /// The subscription that it reads.
-    subscription: Option<SubscriptionId>,
-    qos: QoS,
-    /// Places of requests that wait for their answer; none on other routes.
-    pending: Option<Arc<Semaphore>>,
+    handle: SourceHandle,
+    /// Whether this connection subscribes for the route. If another connection to the broker does,
+    /// the route gets only what this session queued under an earlier configuration.
+    subscribes: bool,
+    /// Whether the broker is acknowledged only after the route has finished with a message.
+    holds_acks: bool,
+    topics: TopicCache,
+    headers: HeaderCache,
+    flow: Flow,
+    /// Whether a message was left at the broker. So are all later ones, to keep their order.
+    overflowed: bool,
+    is_active: bool,
+    state: Option<ConnectionState>,
+    requesters: FxHashMap<AckTag, Requester>,
+    next_request: AckTag,
 }
 
 impl Source {
-    pub(super) fn new(
-        config: BrokerSource,
-        service: RouteService,
-        ledger: Arc<Ledger>,
-        subscription: Option<SubscriptionId>,
-    ) -> Self {
-        let pattern = String::from_utf8_lossy(config.filter.pattern()).into();
-        let places = config.max_pending_replies.min(Semaphore::MAX_PERMITS);
-        let asks = config.route.pattern == Pattern::Request;
+    pub(super) fn new(config: BrokerSource, handle: SourceHandle, subscribes: bool) -> Self {
         Self {
-            pending: asks.then(|| Arc::new(Semaphore::new(places))),
-            qos: QoS::from_bits(config.qos).unwrap_or_default(),
-            pattern,
             config,
-            service,
-            ledger,
-            subscription,
+            handle,
+            subscribes,
+            holds_acks: false,
+            topics: TopicCache::default(),
+            headers: HeaderCache::default(),
+            flow: Flow::Flowing,
+            overflowed: false,
+            is_active: false,
+            state: None,
+            requesters: FxHashMap::default(),
+            next_request: 0,
         }
     }
 
-    /// Whether this copy is for this route: by the subscription it came for, where the broker says so.
-    fn reads(&self, publish: &Publish) -> bool {
-        let ids = publish.properties.subscription_ids.as_slice();
-        let named = ids.is_empty() || self.subscription.is_some_and(|id| ids.contains(&id));
-        named && self.config.filter.matches(&publish.topic)
-    }
-}
-
-impl Door for Source {
-    fn service(&self) -> &RouteService {
-        &self.service
-    }
-
-    fn ledger(&self) -> &Arc<Ledger> {
-        &self.ledger
-    }
-
-    fn wanted(&self) -> Wanted {
-        Wanted {
-            ack_on: self.config.route.ack_on,
-            hold_unroutable: false,
-            lets_go: self.config.route.delivery == DeliveryClass::AtMostOnce,
-        }
-    }
-}
-
-/// What requests over the broker need.
-pub(super) struct Asking {
-    pub(super) exchanges: Exchanges,
-    /// The subscription that they come for.
-    pub(super) subscription: Option<SubscriptionId>,
-}
-
-/// What one connection has on its way into routes.
-pub(crate) struct Sources {
-    doors: Vec<Arc<Source>>,
-    lanes: Lanes<Source, Asker>,
-    asking: Asking,
-    mapped: Vec<LastName>,
-    metrics: Arc<BrokerMetrics>,
-    shown: Arc<SessionRef>,
-}
-
-impl Sources {
-    pub(super) fn new(
-        doors: Vec<Source>,
-        broker: &Broker,
-        metrics: &Arc<BrokerMetrics>,
-        asking: Asking,
-    ) -> Self {
-        let doors: Vec<_> = doors.into_iter().map(Arc::new).collect();
-        Self {
-            asking,
-            lanes: Lanes::new(doors.iter().cloned(), QOS0_BLOCK),
-            mapped: doors.iter().map(|_| LastName::default()).collect(),
-            doors,
-            metrics: Arc::clone(metrics),
-            shown: Arc::new(SessionRef {
-                adapter: "mqtt",
-                listener: (*broker.name).into(),
-                principal: None,
-                foreign: (&*broker.name).into(),
-                address: broker.addrs.first().map(ToString::to_string),
-            }),
+    fn set_state(&mut self, state: ConnectionState) {
+        if self.subscribes {
+            self.state = Some(state.clone());
+            self.handle.set_state(state);
         }
     }
 
-    pub(super) fn routes(&self) -> impl Iterator<Item = &RouteId> {
-        self.doors.iter().map(|door| &door.config.route.id)
+    fn backlog_reaches(&self, (messages, bytes): (usize, usize)) -> bool {
+        self.handle.backlog() >= messages || self.handle.backlog_bytes() >= bytes
     }
 
-    /// Whether the route carries requests.
-    pub(super) fn asks(&self, at: usize) -> bool {
-        self.doors
-            .get(at)
-            .is_some_and(|door| door.pending.is_some())
+    fn is_idle(&self) -> bool {
+        self.handle.backlog() == 0 && self.handle.outstanding() == 0
     }
 
-    /// The answer to a request of ours.
-    fn hear(&mut self, publish: &Publish, serial: Option<u64>) -> Offered {
-        let Asking {
-            exchanges,
-            subscription,
-        } = &self.asking;
-        let ids = publish.properties.subscription_ids.as_slice();
-        // A copy for another subscription of ours says nothing new.
-        let copy = !ids.is_empty() && subscription.is_some_and(|id| !ids.contains(&id));
-        let verdict = match copy {
-            true => Verdict::Done,
-            false => exchanges
-                .replies
-                .answer(publish, BROKER, &self.metrics.late_reply),
+    fn offer(&mut self, incoming: &Incoming<'_>, shared: &Shared, routed: &mut Routed) {
+        let (publish, route) = (incoming.publish, &self.config.route);
+        routed.disposition = routed.disposition.max(Disposition::Accepted);
+        // In a two-way bridge, the retained message may be a stale copy from the other side.
+        if (publish.retain && route.retain == RetainPolicy::NeverForward)
+            || (incoming.is_resent_retained && self.config.is_two_way)
+        {
+            return self.discard(publish, &Outcome::Filtered);
+        }
+        if route.is_request {
+            routed.disposition = routed.disposition.max(self.request(incoming, shared));
+            return;
+        }
+        let tag = incoming.tag.filter(|_| self.holds_acks);
+        if tag.is_some() {
+            self.overflowed |= self.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            if self.overflowed {
+                routed.disposition = Disposition::Requeue;
+                return;
+            }
+            routed.pending += 1;
+        } else if self.flow == Flow::Lagging && self.backlog_reaches(DROP_AT) {
+            routed.dropped = true;
+            return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
+        }
+        self.push(tag, incoming, shared);
+        if tag.is_none() && self.flow == Flow::Flowing && self.backlog_reaches(BLOCK_AT) {
+            let until = incoming.now + shared.max_block;
+            self.flow = Flow::Blocking { until };
+        }
+    }
+
+    fn discard(&self, publish: &Publish, outcome: &Outcome) {
+        self.handle.discard(publish.payload.len(), outcome);
+    }
+
+    /// Starts a request. The broker is acknowledged at once, because the reply reports the result.
+    fn request(&mut self, incoming: &Incoming<'_>, shared: &Shared) -> Disposition {
+        let publish = incoming.publish;
+        let Some(requester) = Requester::new(publish) else {
+            let mut properties = publish.properties.message.user_properties.iter();
+            if properties.any(|(name, _)| name == VIA) {
+                // A gateway's reply on a topic that this route reads.
+                self.discard(publish, &Outcome::Filtered);
+                return Disposition::Accepted;
+            }
+            self.discard(publish, &Outcome::Dropped(DropCause::BadName));
+            return Disposition::InvalidRequest;
         };
-        self.lanes.settle(serial, verdict);
-        Offered {
-            taken: 1,
-            ..Offered::default()
+        if self.requesters.len() + shared.unsent_replies >= self.config.max_pending_replies {
+            self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
+            return Disposition::TooManyRequests;
         }
+        self.next_request += 1;
+        self.requesters.insert(self.next_request, requester);
+        self.push(Some(self.next_request), incoming, shared);
+        Disposition::Accepted
     }
 
-    /// Goes on with other routes: what waits in front of one waits in front of its successor.
-    pub(super) fn renew(&mut self, next: Self) {
-        let same = |old: &Source, new: &Source| old.config.route.id == new.config.route.id;
-        self.lanes.renew(next.doors.iter().cloned(), same);
-        (self.doors, self.mapped) = (next.doors, next.mapped);
-        (self.asking, self.shown) = (next.asking, next.shown);
-    }
-
-    /// The broker sends these messages again.
-    pub(super) fn withdraw(&mut self, serials: &[u64]) {
-        self.lanes
-            .withdraw(|serial| serials.binary_search(&serial).is_ok());
-    }
-
-    /// A message that was too large to be taken, for every route that reads it.
-    pub(super) fn lose(&self, publish: &Publish, payload_bytes: usize) -> bool {
-        let readers = self.doors.iter().filter(|door| door.reads(publish));
-        let lost = readers.map(|door| door.ledger.lost(payload_bytes, DropCause::TooLarge));
-        lost.count() > 0
-    }
-
-    fn envelope(
-        &mut self,
-        at: usize,
-        publish: &Publish,
-        qos0: bool,
-        now: Instant,
-    ) -> Result<Envelope, RefusedPublish> {
-        let door = &self.doors[at];
-        let route = &door.config.route;
-        let id = route.id.clone();
-        let mut envelope = Envelope::new(id, Topic::default(), publish.payload.clone(), now);
+    fn push(&mut self, tag: Option<AckTag>, incoming: &Incoming<'_>, shared: &Shared) {
+        let (publish, route) = (incoming.publish, &self.config.route);
+        let topic = self.topics.get(&publish.topic);
+        let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
         let crossing = Crossing {
             message: &publish.properties.message,
             qos: publish.qos,
-            rpc: door.pending.is_some(),
+            rpc: route.is_request,
             retained: publish.retain && route.retain == RetainPolicy::AsPublished,
             labels: &[],
-            drop_meta: &door.config.drop_meta,
         };
-        let too_large = refusal(ReasonCode::QuotaExceeded, Cause::MetaTooLarge);
-        crossing.fill(&mut envelope).map_err(|_| too_large)?;
-        envelope.at_most_once = qos0;
-        envelope.source_repeats = !qos0;
-        envelope.session = Some(Arc::clone(&self.shown));
-        envelope.topic = self.mapped[at].map(
-            route,
-            &door.pattern,
-            &publish.topic,
-            &envelope.meta,
-            None,
-            None,
-        )?;
-        Ok(envelope)
+        let filled = self.headers.fill(crossing, &mut envelope);
+        envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
+        envelope.redeliverable = tag.is_some() && !route.is_request;
+        envelope.session = Some(Arc::clone(&shared.session));
+        if let Some(via) = &incoming.via {
+            envelope.via = via.clone();
+        }
+        let limit = route.max_message_bytes;
+        let bytes = incoming.skipped_bytes.unwrap_or(publish.payload.len());
+        if bytes > limit || incoming.skipped_bytes.is_some() {
+            let note = incoming.skipped_bytes.map_or("", |_| " and was not kept");
+            let reason =
+                format!("the payload of {bytes} bytes exceeds max_message_bytes ({limit}){note}");
+            let cause = DropCause::TooLarge;
+            self.handle.reject(tag, envelope, cause, reason);
+        } else if let Err(error) = filled {
+            let cause = DropCause::MetaTooLarge;
+            self.handle.reject(tag, envelope, cause, error.to_string());
+        } else {
+            self.handle.push(tag, envelope);
+        }
+    }
+
+    /// Exchanges one batch with the route. Returns whether anything changed.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        acks: &mut Vec<Ack>,
+        requests: &mut Requests,
+        settle: &mut impl FnMut(AckTag, Disposition),
+    ) -> bool {
+        let changed = self.handle.poll_acks(cx, acks).is_ready();
+        for ack in acks.drain(..) {
+            if self.config.route.is_request {
+                if let Some(requester) = self.requesters.remove(&ack.tag) {
+                    requests.reply(requester, &ack.outcome);
+                }
+                continue;
+            }
+            let disposition = match ack.action {
+                AckAction::Acknowledge => Disposition::Accepted,
+                AckAction::Reject => Disposition::Rejected,
+                AckAction::Requeue => Disposition::Requeue,
+            };
+            settle(ack.tag, disposition);
+        }
+        changed
     }
 }
 
-impl Intake for Sources {
-    fn admit(&mut self, publish: &mut Publish) -> Result<(), RefusedPublish> {
-        if let Some(message) = publish.properties.message.present() {
-            let removed = headers::remove_reserved(&mut message.user_properties);
-            self.metrics.reserved_meta_removed.add(removed);
+/// What all sources of a connection use.
+struct Shared {
+    session: Arc<SessionRef>,
+    max_block: Duration,
+    /// Replies that wait for room in the send window. They count as open requests.
+    unsent_replies: usize,
+}
+
+/// The routes that read one connection.
+pub(crate) struct Sources {
+    /// The routes that subscribe on this connection come first.
+    sources: Vec<Source>,
+    by_subscription: FxHashMap<SubscriptionId, Vec<usize>>,
+    /// The sources that have a backlog or expect results.
+    active: Vec<usize>,
+    /// Sources of an earlier configuration, until their messages have finished.
+    retired: Vec<Source>,
+    shared: Shared,
+    /// Whether more than one route needs the broker to keep sending.
+    is_contended: bool,
+    blocked_until: Option<Instant>,
+    is_full: bool,
+    acks: Vec<Ack>,
+    matches: Vec<usize>,
+}
+
+impl Sources {
+    /// `replies` is the subscription for replies to our own requests, if any.
+    pub(super) fn new(
+        mut sources: Vec<Source>,
+        broker: &Broker,
+        replies: Option<&TopicFilter>,
+        has_sinks: bool,
+    ) -> Self {
+        let mut by_subscription = FxHashMap::<_, Vec<usize>>::default();
+        by_subscription.extend(replies.map(|filter| (subscription_id(filter), Vec::new())));
+        let mut subscribers = by_subscription.len();
+        for (index, source) in sources.iter().enumerate() {
+            if source.subscribes {
+                let id = subscription_id(&source.config.filter);
+                by_subscription.entry(id).or_default().push(index);
+                subscribers += 1;
+            }
         }
-        Ok(())
+        let is_contended = subscribers > 1;
+        for source in &mut sources {
+            let at_least_once = source.config.route.delivery == DeliveryClass::AtLeastOnce;
+            source.holds_acks = source.config.qos > 0 && (at_least_once || !is_contended);
+        }
+        let session = Arc::new(SessionRef {
+            adapter: "mqtt",
+            listener: (*broker.name).into(),
+            principal: None,
+            foreign: (&*broker.name).into(),
+            address: broker.addrs.first().map(ToString::to_string),
+        });
+        let max_block = match is_contended || has_sinks {
+            true => BLOCK_SHARED,
+            false => BLOCK_ALONE,
+        };
+        Self {
+            sources,
+            by_subscription,
+            active: Vec::new(),
+            retired: Vec::new(),
+            shared: Shared {
+                session,
+                max_block,
+                unsent_replies: 0,
+            },
+            is_contended,
+            blocked_until: None,
+            is_full: false,
+            acks: Vec::new(),
+            matches: Vec::new(),
+        }
     }
 
-    fn admit_reply(&mut self, _: &Publish) -> Verdict {
-        Verdict::Nobody
-    }
-
-    fn offer(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> Offered {
-        if self.asking.exchanges.replies.owns(&publish.topic) {
-            return self.hear(publish, serial);
-        }
-        let mut offered = Offered::default();
-        for at in 0..self.lanes.len() {
-            let door = &self.doors[at];
-            if !door.reads(publish) {
-                continue;
-            }
-            let (ledger, bytes) = (Arc::clone(&door.ledger), publish.payload.len());
-            if publish.retain && door.config.route.retain == RetainPolicy::NeverForward {
-                ledger.born(bytes).filtered();
-                self.lanes.settle(serial, Verdict::Done);
-                offered.taken += 1;
-                continue;
-            }
-            let qos0 = publish.qos.min(door.qos) == QoS::AtMostOnce;
-            let cramped = self.lanes.is_waiting(at) && self.lanes.parked_bytes() > PARKED_BYTES;
-            if cramped && !qos0 {
-                // The broker keeps it, and the connection is read on: it brings what other routes wait for.
-                self.lanes.settle(serial, Verdict::Withheld);
-                offered.taken += 1;
-                continue;
-            }
-            if qos0 && (cramped || self.lanes.is_shut(at, now)) {
-                ledger.lost(bytes, DropCause::QueueFull);
-                self.lanes.settle(serial, Verdict::Done);
-                offered.dropped += 1;
-                continue;
-            }
-            let Exchanges {
-                gateway, answers, ..
-            } = &self.asking.exchanges;
-            let pending = door.pending.as_ref();
-            let asker = pending.map(|it| Asker::new(publish, *gateway, answers, it));
-            let entering = asker
-                .transpose()
-                .and_then(|asker| Ok((asker, self.envelope(at, publish, qos0, now)?)));
-            match entering {
-                Ok((requester, envelope)) => {
-                    let parked = Parked {
-                        envelope,
-                        serial,
-                        qos0,
-                        requester,
-                    };
-                    self.lanes.park(at, parked);
-                    offered.taken += 1;
+    /// Switches to another configuration. An `unchanged` route keeps its handle and backlog.
+    pub(super) fn renew(&mut self, next: Self, unchanged: &[RouteId]) {
+        let previous = std::mem::replace(self, next);
+        self.retired = previous.retired;
+        for old in previous.sources {
+            let id = &old.config.route.id;
+            let mut sources = self.sources.iter();
+            match sources.position(|new| new.config.route.id == *id) {
+                Some(index) if unchanged.contains(id) => {
+                    let new = &mut self.sources[index];
+                    (new.handle, new.requesters) = (old.handle, old.requesters);
+                    (new.next_request, new.is_active) = (old.next_request, true);
+                    self.active.push(index);
                 }
-                Err(refused) => {
-                    ledger.lost(bytes, cause(refused));
-                    self.lanes.settle(serial, Verdict::Refused(refused));
-                    offered.refused += 1;
-                    offered.why.get_or_insert(refused);
+                _ => self.retired.push(old),
+            }
+        }
+    }
+
+    /// Prepares for a new connection.
+    pub(super) fn opened(&mut self, session_present: bool) {
+        for source in &mut self.sources {
+            source.overflowed = false;
+            let parks = source.holds_acks && (self.is_contended || !source.subscribes);
+            source.handle.set_parking(parks);
+            source.set_state(state_of(match session_present {
+                true => Standing::Granted,
+                false => Standing::Asked,
+            }));
+        }
+        if session_present {
+            // The broker redelivers these messages, in order, to the current routes.
+            for source in &mut self.retired {
+                if !source.config.route.is_request {
+                    source.handle.recall();
                 }
             }
         }
-        offered
     }
 
-    fn poll_settled(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Verdict)> {
-        self.lanes.poll_settled(cx)
+    pub(super) fn set_state(&mut self, state: &ConnectionState) {
+        for source in &mut self.sources {
+            source.set_state(state.clone());
+        }
     }
 
-    fn give_up_at(&self) -> Option<Instant> {
-        self.lanes.give_up_at()
+    /// Reports the result of a route's subscription. Returns false if `index` is no route's.
+    pub(super) fn subscribed(&mut self, index: usize, standing: Standing, is_v5: bool) -> bool {
+        let source = self.sources.get_mut(index);
+        let Some(source) = source.filter(|source| source.subscribes) else {
+            return false;
+        };
+        let filter = source.config.filter.as_str();
+        let state = match standing {
+            Standing::Granted if source.config.route.is_request && !is_v5 => {
+                ConnectionState::Failed(NEEDS_MQTT_5.into())
+            }
+            Standing::Refused(why) => {
+                ConnectionState::Failed(format!("{why} (filter {filter:?})").into())
+            }
+            Standing::Granted | Standing::Asked => state_of(standing),
+        };
+        source.set_state(state);
+        true
     }
 
-    fn is_full(&self) -> bool {
-        self.lanes.is_full()
+    /// Returns whether the broker will send a message on `topic` to this connection.
+    pub(crate) fn is_subscribed(&self, topic: &TopicName) -> bool {
+        let mut sources = self.sources.iter();
+        sources.any(|source| source.subscribes && source.config.filter.matches(topic))
     }
 
-    fn parked_bytes(&self) -> usize {
-        self.lanes.parked_bytes()
+    /// Finds the routes for one copy of a message.
+    ///
+    /// A broker may send one copy per matching subscription, so a copy goes to the routes of the
+    /// subscriptions that it names. If it names a subscription that no route has any more, the
+    /// broker queued it before the routes were edited, and it goes to every route that matches.
+    fn find_routes(&mut self, publish: &Publish) {
+        self.matches.clear();
+        let ids = publish.properties.subscription_ids.as_slice();
+        let is_match = |index: &usize| self.sources[*index].config.filter.matches(&publish.topic);
+        let mut is_known = true;
+        for id in ids {
+            match self.by_subscription.get(id) {
+                Some(routes) => self.matches.extend(routes.iter().copied().filter(is_match)),
+                None => is_known = false,
+            }
+        }
+        if ids.is_empty() {
+            let own = (0..self.sources.len()).filter(|index| self.sources[*index].subscribes);
+            self.matches.extend(own.filter(is_match));
+            is_known = !self.matches.is_empty();
+        }
+        if !is_known {
+            self.matches.clear();
+            self.matches
+                .extend((0..self.sources.len()).filter(is_match));
+        }
     }
 
-    fn give_up_waiting(&mut self, now: Instant) {
-        self.lanes.give_up_waiting(now);
+    /// Adds a message to the backlog of every route that reads it.
+    pub(super) fn offer(&mut self, incoming: &Incoming<'_>, unsent_replies: usize) -> Routed {
+        self.find_routes(incoming.publish);
+        self.shared.unsent_replies = unsent_replies;
+        let mut routed = Routed::from(Disposition::Unmatched);
+        for &index in &self.matches {
+            let source = &mut self.sources[index];
+            source.offer(incoming, &self.shared, &mut routed);
+            if !std::mem::replace(&mut source.is_active, true) {
+                self.active.push(index);
+            }
+            if let Flow::Blocking { until } = source.flow {
+                self.blocked_until.get_or_insert(until);
+            }
+            self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+        }
+        routed
     }
 
-    fn abandon(&mut self) {
-        self.lanes.abandon();
+    /// Hands the backlogs to the routes and reports their results to `settle`. Returns whether
+    /// anything changed.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        requests: &mut Requests,
+        mut settle: impl FnMut(AckTag, Disposition),
+    ) -> bool {
+        let mut changed = false;
+        self.retired.retain_mut(|source| {
+            changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            !source.is_idle()
+        });
+        (self.blocked_until, self.is_full) = (None, false);
+        self.active.retain(|&index| {
+            let source = &mut self.sources[index];
+            changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            match source.flow {
+                _ if source.handle.backlog() == 0 => source.flow = Flow::Flowing,
+                Flow::Blocking { until } if until <= now => source.flow = Flow::Lagging,
+                Flow::Blocking { until } => self.blocked_until = Some(until),
+                Flow::Flowing | Flow::Lagging => {}
+            }
+            self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            source.is_active = !source.is_idle();
+            source.is_active
+        });
+        changed
     }
 
-    fn awaited(&self) -> u32 {
-        u32::try_from(self.lanes.awaited()).unwrap_or(u32::MAX)
+    /// Returns the time until which at-most-once messages suspend reading.
+    pub(crate) const fn blocked_until(&self) -> Option<Instant> {
+        self.blocked_until
     }
 
-    async fn finish(self, settled: impl FnMut(u64, Verdict) + Send) {
-        self.lanes.finish(settled).await;
+    /// Returns whether the only route that reads the connection has no room for another message.
+    pub(crate) const fn is_full(&self) -> bool {
+        self.is_full && !self.is_contended
+    }
+
+    /// Returns whether the routes have room for the messages that were left at the broker.
+    pub(crate) fn can_take_redeliveries(&self) -> bool {
+        let mut sources = self.sources.iter();
+        !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
+    }
+
+    /// Returns whether no message or request is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.active.is_empty() && self.retired.is_empty()
+    }
+
+    /// Returns the names of the routes that hold unacknowledged messages.
+    pub(crate) fn waiting_routes(&self) -> String {
+        let sources = self.sources.iter().chain(&self.retired);
+        let names: Vec<_> = sources
+            .filter(|source| source.handle.outstanding() > 0)
+            .map(|source| source.config.route.id.as_str())
+            .collect();
+        names.join(", ")
+    }
+
+    /// Shows on the other routes why the broker sends them nothing, or clears that.
+    pub(crate) fn set_starved(&self, reason: Option<&Reason>) {
+        for source in &self.sources {
+            if source.state != Some(ConnectionState::Connected) {
+                continue;
+            }
+            let reason = reason.filter(|_| source.handle.outstanding() == 0).cloned();
+            let state = reason.map_or(ConnectionState::Connected, ConnectionState::Reconnecting);
+            source.handle.set_state(state);
+        }
     }
 }
 
-fn cause(refused: RefusedPublish) -> DropCause {
-    match refused.cause {
-        Cause::BadName => DropCause::BadName,
-        Cause::NameTooLong => DropCause::NameTooLong,
-        _ => DropCause::MetaTooLarge,
+fn state_of(standing: Standing) -> ConnectionState {
+    match standing {
+        Standing::Granted => ConnectionState::Connected,
+        Standing::Asked => ConnectionState::Reconnecting(
+            "waiting for the broker to acknowledge the subscription".into(),
+        ),
+        Standing::Refused(why) => ConnectionState::Failed(why.into()),
     }
 }

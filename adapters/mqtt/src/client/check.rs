@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, Pattern, Route};
+use weida_bridge::{AckOn, DeliveryClass, Route};
 
 use super::config::{Broker, BrokerSink, BrokerSource, ConnectorConfig};
-use crate::config::{ConfigError, Refused, ReplyMode};
+use crate::config::{ConfigError, Refused};
 
 impl ConnectorConfig {
     /// Checks everything that can be checked without a connection.
@@ -25,12 +25,18 @@ impl ConnectorConfig {
             broker.check(&mut refused);
         }
         let mut routes = HashSet::new();
-        let sources = self.sources.iter().map(|it| (&it.route, &it.broker));
-        let sinks = self.sinks.iter().map(|it| (&it.route, &it.broker));
-        for (route, broker) in sources.chain(sinks) {
+        let sources = self
+            .sources
+            .iter()
+            .map(|source| (true, &source.route, &source.broker));
+        let sinks = self
+            .sinks
+            .iter()
+            .map(|sink| (false, &sink.route, &sink.broker));
+        for (is_source, route, broker) in sources.chain(sinks) {
             let name = route.id.as_str();
             // A route from one broker to another has both of its ends here.
-            if !routes.insert((route.direction, name)) {
+            if !routes.insert((is_source, name)) {
                 refused.push(Refused::DuplicateRoute { name: name.into() });
             }
             if !names.contains(broker) {
@@ -78,9 +84,7 @@ impl Broker {
             65_535,
         );
         range("mqtt.max_inflight", self.max_inflight.into(), 1, 65_279);
-        // What one connection wrote comes back on another that does not remember it.
-        let most = if self.echo_window { 1 } else { 64 };
-        range("mqtt.connections", self.connections.into(), 1, most);
+        range("mqtt.connections", self.connections.into(), 1, 64);
         range("mqtt.keep_alive", self.keep_alive.as_secs(), 0, 65_535);
         range(
             "mqtt.client_id",
@@ -108,19 +112,8 @@ impl BrokerSource {
     fn check(&self, config: &ConnectorConfig, refused: &mut Vec<Refused>) {
         let route = &self.route;
         let name = || Box::<str>::from(route.id.as_str());
-        let fits = matches!(
-            route.pattern,
-            Pattern::Publish | Pattern::Push | Pattern::Request
-        );
-        direction(route, Direction::Ingress, fits, refused);
         let mut cannot = |why| refused.push(Refused::AckOn { route: name(), why });
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
-        if route.pattern == Pattern::Publish && route.ack_on != AckOn::Sent {
-            cannot("the publish pattern supports only ack_on = \"sent\"");
-        }
-        if lossless && route.ack_on == AckOn::Sent {
-            cannot("at-least-once delivery needs ack_on = \"receipt\" or higher");
-        }
         if lossless && self.qos == 0 {
             cannot("at-least-once delivery needs from.qos = 1 or 2");
         }
@@ -138,32 +131,14 @@ impl BrokerSink {
     fn check(&self, refused: &mut Vec<Refused>) {
         let route = &self.route;
         let name = || Box::<str>::from(route.id.as_str());
-        let fits = matches!(
-            route.pattern,
-            Pattern::Subscribe | Pattern::Pull | Pattern::Reply
-        );
-        direction(route, Direction::Egress, fits, refused);
         let mut cannot = |why| refused.push(Refused::AckOn { route: name(), why });
-        let answered = route.pattern == Pattern::Reply && self.reply == ReplyMode::ResponseTopic;
-        if answered {
-            if route.ack_on != AckOn::Reply {
-                cannot("a route that returns replies needs ack_on = \"reply\"");
-            }
-        } else if !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt) {
+        if !route.is_request && !matches!(route.ack_on, AckOn::Sent | AckOn::Receipt) {
             cannot("an MQTT broker supports only ack_on = \"sent\" or \"receipt\"");
         }
         if route.ack_on == AckOn::Receipt && self.qos == 0 {
             cannot("QoS 0 is never acknowledged; set to.qos to 1 or 2");
         }
         qos(route, "to.qos", self.qos, refused);
-    }
-}
-
-fn direction(route: &Route, wanted: Direction, fits: bool, refused: &mut Vec<Refused>) {
-    if route.direction != wanted || !fits {
-        refused.push(Refused::WrongPattern {
-            route: route.id.as_str().into(),
-        });
     }
 }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use weida_bridge::Reconnect;
-use weida_bridge::{MetaNames, Route};
+use weida_bridge::Route;
 
 use crate::codec::{ClientId, Password, TopicFilter, TopicName, UserName};
 use crate::config::ReplyMode;
@@ -42,12 +42,15 @@ pub struct Broker {
     pub connect_timeout: Duration,
     /// Waits between two attempts.
     pub reconnect: Reconnect,
-    /// Messages wait for the broker and none is acknowledged for this long: dial anew. Default 20 s.
+    /// How long the broker may leave a packet unacknowledged before that is reported. Default 20 s.
     pub stall_timeout: Duration,
     /// Protocol version. Default: 5.0, and 3.1.1 when the broker does not speak it.
     pub version: VersionChoice,
     /// Our label at the broker, and the name of our session there.
     pub client_id: ClientId,
+    /// Whether `client_id` is only a default. If the store holds a session with this broker, that
+    /// session's client ID is used instead, so that its backlog is kept. Default false.
+    pub client_id_is_default: bool,
     /// Start without a session each time. Default false.
     pub clean_start: bool,
     /// How long the broker keeps the session while we are away; 3.1.1 brokers decide themselves. Default 1 h.
@@ -58,7 +61,8 @@ pub struct Broker {
     pub max_inflight: u16,
     /// Default 30 s; zero asks for none.
     pub keep_alive: Duration,
-    /// Ask the broker not to send our own messages back (5.0). Default true.
+    /// Ask the broker not to send our own messages back (5.0). This also hides them from other
+    /// routes. Default false.
     pub no_local: bool,
     /// Ask it to keep the RETAIN flag (5.0). Default true.
     pub retain_as_published: bool,
@@ -68,13 +72,11 @@ pub struct Broker {
     pub connections: u16,
     /// What a route above the broker's Maximum QoS does. Default: it does not run.
     pub qos_cap: QosCap,
-    /// Drop our own messages when they come back unmarked (3.1.1). Default false: it can eat a genuine repetition.
-    pub echo_window: bool,
     /// Topic of a retained `online`/`offline`.
     pub availability: Option<TopicName>,
     /// Go where the broker sends us. Default false.
     pub follow_redirect: bool,
-    /// Largest payload taken from the broker. Default 1 MiB.
+    /// The largest `max_message_bytes` of the routes that read the broker. Default 1 MiB.
     pub max_message_bytes: usize,
 }
 
@@ -93,26 +95,21 @@ impl Broker {
             stall_timeout: Duration::from_secs(20),
             version: VersionChoice::Auto,
             client_id,
+            client_id_is_default: false,
             clean_start: false,
             session_expiry: Duration::from_secs(3600),
             receive_maximum: 256,
             max_inflight: 256,
             keep_alive: Duration::from_secs(30),
-            no_local: true,
+            no_local: false,
             retain_as_published: true,
             retain_sync: false,
             connections: 1,
             qos_cap: QosCap::Refuse,
-            echo_window: false,
             availability: None,
             follow_redirect: false,
             max_message_bytes: 1 << 20,
         }
-    }
-
-    /// Largest whole packet taken: payload plus 64 KiB for topic and properties. [mqtt 8.1]
-    pub(super) fn max_packet_bytes(&self) -> u32 {
-        u32::try_from(self.max_message_bytes.saturating_add(64 << 10)).unwrap_or(u32::MAX)
     }
 }
 
@@ -257,8 +254,8 @@ pub struct BrokerSource {
     pub qos: u8,
     /// Requests of the broker's clients that may wait for an answer. Default 4096.
     pub max_pending_replies: usize,
-    /// User properties that stay behind, as in [`IngressRoute`](crate::config::IngressRoute).
-    pub drop_meta: MetaNames,
+    /// Whether another route forwards messages from this route's destination to the broker.
+    pub is_two_way: bool,
 }
 
 impl BrokerSource {
@@ -271,7 +268,7 @@ impl BrokerSource {
             filter,
             qos: 1,
             max_pending_replies: 4096,
-            drop_meta: MetaNames::default(),
+            is_two_way: false,
         }
     }
 }
@@ -283,16 +280,15 @@ pub struct BrokerSink {
     pub route: Route,
     /// Name of the broker.
     pub broker: Box<str>,
-    /// The weida filter that `{1}` and `{rest}` of the template refer to. Default `#`.
-    pub filter: Box<str>,
     /// QoS of the publishes. Default 1.
     pub qos: u8,
     /// Every message is retained. Default false.
     pub retain: bool,
+    /// Whether a message for which the broker reports no subscriber (0x10) counts as undelivered,
+    /// unless it is retained. Default false.
+    pub needs_subscriber: bool,
     /// How a requester gets its answer. Default: from the first client that has one.
     pub reply: ReplyMode,
-    /// Requests that may wait for an answer. Default 4096.
-    pub max_pending_replies: usize,
 }
 
 impl BrokerSink {
@@ -302,12 +298,16 @@ impl BrokerSink {
         Self {
             route,
             broker: broker.into(),
-            filter: "#".into(),
             qos: 1,
             retain: false,
+            needs_subscriber: false,
             reply: ReplyMode::ResponseTopic,
-            max_pending_replies: 4096,
         }
+    }
+
+    /// Returns whether the route's requesters get the replies of the broker's clients.
+    pub(crate) fn awaits_replies(&self) -> bool {
+        self.route.is_request && self.reply == ReplyMode::ResponseTopic
     }
 }
 

@@ -7,16 +7,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
-use weida_bridge::{Fabric, FabricErrorKind, GatewayId, Scope};
+use weida_bridge::{Fabric, GatewayId, Scope};
 
-use super::config::{Broker, BrokerSink, BrokerSource, ConnectorConfig};
+use super::config::{Broker, ConnectorConfig};
 use super::dial::{Dial, Tcp};
 use super::link::{Link, Place};
 use super::memory::Memory;
 use super::metrics::BrokerMetrics;
-use super::plan::Subscriptions;
 use super::renewal::{BrokerRenewer, keeps};
-use crate::bridge::{BrokerEnds, Exchanges};
+use crate::bridge::{Assignment, BrokerEnds};
 use crate::codec::ClientId;
 use crate::config::{ConfigError, Refused};
 use crate::error::RunError;
@@ -41,7 +40,7 @@ const LAST_WRITE: Duration = Duration::from_secs(2);
 /// # Ok(()) }
 /// ```
 pub struct MqttConnector {
-    links: Vec<Link<Tcp, BrokerEnds>>,
+    links: Vec<Link<Tcp>>,
     keeping: Option<Arc<Writer>>,
     metrics: Vec<(Arc<str>, Arc<BrokerMetrics>)>,
     renewer: BrokerRenewer,
@@ -86,7 +85,8 @@ impl MqttConnector {
             let counters = Arc::new(counters);
             metrics.push(((*broker.name).into(), Arc::clone(&counters)));
             for number in 0..usize::from(broker.connections) {
-                match link(config, broker, number, fabric, &counters, Tcp) {
+                let session = (number, stored.as_ref());
+                match link(config, broker, session, &**fabric, &counters, Tcp) {
                     Ok(link) => links.push(link),
                     Err(why) => refused.push(why),
                 }
@@ -99,7 +99,7 @@ impl MqttConnector {
             restore(&mut links, stored);
         }
         Ok(Self {
-            renewer: BrokerRenewer::new(fabric, config, &links),
+            renewer: BrokerRenewer::new(config, &links),
             links,
             keeping: stored.map(|stored| stored.writer),
             metrics,
@@ -144,7 +144,8 @@ impl MqttConnector {
         // A little more than the links give themselves, so that they say goodbye.
         let mut scope = Scope::new(&stop, drain + Duration::from_secs(3));
         for link in links {
-            let span = error_span!("broker", broker = %link.memory.broker.name, link = link.number);
+            let span =
+                error_span!("broker", broker = %link.memory.broker.name, link = link.memory.link);
             let stop = scope.token().clone();
             scope.spawn(link.run(stop).instrument(span));
         }
@@ -187,7 +188,7 @@ impl std::fmt::Debug for MqttConnector {
 
 /// Gives every link what its session had, and what is left of sessions under former ClientIDs to another one of the same
 /// broker.
-pub(super) fn restore<D: Dial>(links: &mut [Link<D, BrokerEnds>], stored: &mut StoredBrokers) {
+pub(super) fn restore<D: Dial>(links: &mut [Link<D>], stored: &mut StoredBrokers) {
     for link in links.iter_mut().filter(|link| link.keeps) {
         let (broker, client_id) = (&link.memory.broker.name, link.client_id.as_str());
         let (rows, left) = stored.session(broker, client_id);
@@ -196,6 +197,14 @@ pub(super) fn restore<D: Dial>(links: &mut [Link<D, BrokerEnds>], stored: &mut S
     }
     for link in links.iter_mut().filter(|link| link.keeps) {
         while let Some(former) = stored.former(&link.memory.broker.name) {
+            if !former.filters.is_empty() {
+                let (broker, client_id) = (&*link.memory.broker.name, &*former.row.client_id);
+                warn!(
+                    broker,
+                    client_id,
+                    "client ID changed, messages queued for the old one stay at the broker"
+                );
+            }
             link.memory.adopt(former);
         }
     }
@@ -207,68 +216,101 @@ pub(super) fn restore<D: Dial>(links: &mut [Link<D, BrokerEnds>], stored: &mut S
     }
 }
 
-/// One connection of a broker with its share of the routes.
-pub(super) fn link<D: Dial>(
+/// Returns the client ID of one of the broker's connections.
+fn client_id(broker: &Broker, number: usize, stored: Option<&StoredBrokers>) -> ClientId {
+    let stored = stored.filter(|_| broker.client_id_is_default);
+    let stored = stored.and_then(|stored| stored.client_ids(&broker.name).min());
+    let first = stored.unwrap_or(broker.client_id.as_str());
+    let id = match broker.connections {
+        1 => first.to_owned(),
+        _ => {
+            let base = stored.and_then(|id| id.strip_suffix("-1")).unwrap_or(first);
+            format!("{base}-{}", number + 1)
+        }
+    };
+    ClientId::parse(&id).unwrap_or_else(|_| broker.client_id.clone())
+}
+
+/// Returns the routes of one of the broker's connections. A filter stays with the session that has
+/// it, and with the backlog there. Other routes are distributed in turn.
+fn assign(
     config: &ConnectorConfig,
     broker: &Broker,
     number: usize,
-    fabric: &Arc<dyn Fabric>,
+    stored: Option<&StoredBrokers>,
+) -> Assignment {
+    let connections = usize::from(broker.connections);
+    let client_ids: Vec<_> = (0..connections)
+        .map(|number| client_id(broker, number, stored))
+        .collect();
+    let mut assignment = Assignment::default();
+    let sources = config.sources.iter();
+    for (index, source) in sources
+        .filter(|source| source.broker == broker.name)
+        .enumerate()
+    {
+        let has_filter = |number: &usize| {
+            let client_id = client_ids[*number].as_str();
+            stored.is_some_and(|stored| stored.has_filter(&broker.name, client_id, &source.filter))
+        };
+        let in_turn = index % connections;
+        let owner = (0..connections)
+            .map(|offset| (in_turn + offset) % connections)
+            .find(has_filter);
+        match owner.unwrap_or(in_turn) == number {
+            true => assignment.sources.push(source.clone()),
+            false => assignment.other_sources.push(source.clone()),
+        }
+    }
+    let sinks = config
+        .sinks
+        .iter()
+        .filter(|sink| sink.broker == broker.name);
+    assignment.sinks = sinks.skip(number).step_by(connections).cloned().collect();
+    assignment
+}
+
+/// Creates one connection of a broker with its share of the routes.
+pub(super) fn link<D: Dial>(
+    config: &ConnectorConfig,
+    broker: &Broker,
+    (number, stored): (usize, Option<&StoredBrokers>),
+    fabric: &dyn Fabric,
     metrics: &Arc<BrokerMetrics>,
     dial: D,
-) -> Result<Link<D, BrokerEnds>, Refused> {
+) -> Result<Link<D>, Refused> {
     let mut broker = broker.clone();
     if number > 0 {
         // One of them speaks for all, or each would take the other's word back.
         broker.availability = None;
     }
     let broker = Arc::new(broker);
-    let of = |all: usize| all % usize::from(broker.connections) == number;
-    let sources: Vec<BrokerSource> = config
-        .sources
-        .iter()
-        .filter(|source| source.broker == broker.name)
-        .enumerate()
-        .filter(|(at, _)| of(*at))
-        .map(|(_, source)| source.clone())
-        .collect();
-    let sinks: Vec<BrokerSink> = config
-        .sinks
-        .iter()
-        .filter(|sink| sink.broker == broker.name)
-        .enumerate()
-        .filter(|(at, _)| of(*at))
-        .map(|(_, sink)| sink.clone())
-        .collect();
-    let keeps = keeps(&sources, &sinks);
-    let persistent = keeps && !broker.clean_start;
-    let client_id = match broker.connections {
-        1 => broker.client_id.clone(),
-        _ => ClientId::parse(&format!("{}-{}", broker.client_id.as_str(), number + 1))
-            .unwrap_or_else(|_| broker.client_id.clone()),
-    };
-    let exchanges = Exchanges::at(GatewayId(config.gateway_id), number);
-    let seam = (fabric, &**fabric);
-    let nothing = (&exchanges, &Subscriptions::default());
-    let opened = BrokerEnds::new(seam, &broker, metrics, sources, sinks, nothing);
-    let (ends, subscriptions) = opened.map_err(|unknown| Refused::Fabric {
-        route: unknown.route.as_str().into(),
-        source: unknown.source,
-    })?;
-    if let Some(route) = ends.missing() {
-        return Err(Refused::Fabric {
-            route: route.as_str().into(),
-            source: FabricErrorKind::Configuration.into(),
-        });
-    }
+    let client_id = client_id(&broker, number, stored);
+    let routes = assign(config, &broker, number, stored);
+    // A session that has lost its own routes may still hold the backlog of another connection's.
+    let has_session = stored.is_some_and(|stored| {
+        stored
+            .client_ids(&broker.name)
+            .any(|id| id == client_id.as_str())
+    });
+    let keeps =
+        keeps(&routes.sources, &routes.sinks) || (has_session && keeps(&routes.other_sources, &[]));
+    let requests = (GatewayId(config.gateway_id), number);
+    let (ends, subscriptions) = BrokerEnds::new(fabric, &broker, metrics, requests, routes)?;
     Ok(Link {
         dial,
-        number,
         client_id,
-        persistent,
+        persistent: keeps && !broker.clean_start,
         keeps,
         drain: config.drain_timeout,
         place: Place::default(),
         orders: Arc::default(),
-        memory: Memory::new(broker, Arc::clone(metrics), subscriptions, ends),
+        memory: Memory::new(
+            number,
+            broker,
+            Arc::clone(metrics),
+            Arc::new(subscriptions),
+            ends,
+        ),
     })
 }

@@ -1,7 +1,6 @@
 //! One connection to a broker, one task: reads, routes, acknowledges and writes in one place, as the listener's driver does.
 //!
-//! What outlives the connection is borrowed from [`Memory`]. Nothing passes a channel here; the messages toward the broker
-//! come straight from the queue that the gateway fills.
+//! What outlives the connection is borrowed from [`Memory`].
 
 mod inbound;
 mod outbound;
@@ -11,7 +10,7 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -20,12 +19,11 @@ use tracing::{info, warn};
 
 use super::config::QosCap;
 use super::end::End;
-use super::ends::Ends;
 use super::memory::Memory;
 use super::metrics::Ended;
 use super::plan::{Options, Plan, Standing};
 use crate::codec::{Packet, PacketType, ReasonCode, Suback};
-use crate::io::{Intake, ReadBuffer, WriteBuffer};
+use crate::io::{ReadBuffer, WriteBuffer};
 use crate::session::{Token, Waiter};
 use crate::state::{ClientConnection, Granted, ServerEvent};
 
@@ -46,8 +44,8 @@ pub(super) struct Opened<S> {
 }
 
 /// An open connection.
-pub(super) struct Driver<'a, S, E: Ends> {
-    memory: &'a mut Memory<E>,
+pub(super) struct Driver<'a, S> {
+    memory: &'a mut Memory,
     stream: S,
     read: ReadBuffer,
     write: WriteBuffer,
@@ -70,8 +68,18 @@ pub(super) struct Driver<'a, S, E: Ends> {
     requested_at: Option<Instant>,
     /// The last sign that work goes on, or the moment the oldest of it began.
     moved_at: Instant,
-    /// Since when a message is not acknowledged that the broker sends again on the next connection only.
-    withheld_at: Option<Instant>,
+    /// Whether the routes have been told that the broker does not acknowledge.
+    is_broker_slow: bool,
+    /// When we last acknowledged a message, or the oldest unacknowledged one arrived.
+    acked_at: Instant,
+    /// Whether it has been reported that the routes hold up the broker.
+    is_backpressured: bool,
+    /// When a message was first left for the broker to redeliver.
+    requeued_at: Option<Instant>,
+    /// The deadline and reason of a planned disconnect.
+    closing: Option<(Instant, End)>,
+    /// The number of messages that matched no route.
+    unmatched: u64,
     /// When messages go again that the broker refused for now.
     try_again_at: Option<Instant>,
     /// Something was settled on this connection.
@@ -80,16 +88,8 @@ pub(super) struct Driver<'a, S, E: Ends> {
     subscribed: bool,
 }
 
-impl<'a, S, E> Driver<'a, S, E>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-    E: Ends,
-{
-    pub(super) fn new(
-        memory: &'a mut Memory<E>,
-        opened: Opened<S>,
-        stop: CancellationToken,
-    ) -> Self {
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
+    pub(super) fn new(memory: &'a mut Memory, opened: Opened<S>, stop: CancellationToken) -> Self {
         let Opened {
             stream,
             read,
@@ -127,11 +127,18 @@ where
             heard_out: false,
             requested_at: None,
             moved_at: now,
-            withheld_at: None,
+            is_broker_slow: false,
+            acked_at: now,
+            is_backpressured: false,
+            requeued_at: None,
+            closing: None,
+            unmatched: 0,
             try_again_at: None,
             progress: false,
             subscribed: false,
         };
+        // Recalled messages must be known before the broker redelivers them.
+        this.poll_routes(&mut Context::from_waker(Waker::noop()));
         this.say_available(true);
         this
     }
@@ -156,6 +163,8 @@ where
 
     /// The last words: writes what is left of them and gives the socket back to be closed.
     pub(super) fn farewell(mut self, end: &End) -> (S, WriteBuffer) {
+        // The last batch that was read may not have reached its routes.
+        self.poll_routes(&mut Context::from_waker(Waker::noop()));
         if end.ended == Ended::Shutdown {
             self.say_available(false);
         }
@@ -176,13 +185,10 @@ where
             self.now = Instant::now();
             if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
                 self.stopping = true;
-                self.memory.ends.stop();
             }
             let paused = self.is_paused();
             let read = self.poll_input(cx)?;
-            while let Poll::Ready((serial, verdict)) = self.memory.ends.inbound().poll_settled(cx) {
-                self.memory.inbox.settle(serial, verdict);
-            }
+            let routed = self.poll_routes(cx);
             self.acknowledge()?;
             self.say_kept(cx)?;
             // What the clock asks for is written in this pass: nothing else may wake the next one.
@@ -194,8 +200,15 @@ where
                 return Err(End::new(Ended::Shutdown, "the gateway is shutting down")
                     .saying(ReasonCode::Success));
             }
+            let is_flushed = self.memory.outbox.on_wire() == 0;
+            if let Some((_, end)) = self
+                .closing
+                .take_if(|(at, _)| is_flushed || *at <= self.now)
+            {
+                return Err(end);
+            }
             let resumed = paused && !self.is_paused();
-            if !(read || written || resumed) {
+            if !(read || routed || written || resumed) {
                 self.sleep(cx);
                 return Ok(());
             }
@@ -206,16 +219,23 @@ where
 
     /// Whether everything that was begun is finished.
     fn is_done(&self) -> bool {
-        let Memory { outbox, inbox, .. } = &*self.memory;
+        let Memory {
+            outbox,
+            inbox,
+            ends,
+            ..
+        } = &*self.memory;
         let said = self.unsaid.is_empty() && self.write.pending_bytes() == 0;
-        outbox.unfinished() == 0 && inbox.len() == 0 && said
+        outbox.unfinished() == 0 && inbox.len() == 0 && ends.is_idle() && said
     }
 
     /// Whether the broker is not read now. Each reason ends by itself or by the broker's reads.
-    fn is_paused(&mut self) -> bool {
+    fn is_paused(&self) -> bool {
         let most = usize::from(self.memory.broker.receive_maximum).max(64) * 16;
-        let inbound = self.memory.ends.inbound();
-        inbound.is_full()
+        let sources = &self.memory.ends.sources;
+        // The acknowledgements of our own messages are behind the broker's messages.
+        (sources.is_full() && self.memory.outbox.on_wire() == 0)
+            || sources.blocked_until().is_some()
             || self.write.control_bytes() > CONTROL_BYTES
             || self.memory.inbox.len() + self.unsaid.len() >= most
     }
@@ -232,7 +252,8 @@ where
                     self.heard_out = true;
                     return Ok(false);
                 }
-                Poll::Ready(Ok(0) | Err(_)) => return Err(End::LOST),
+                Poll::Ready(Ok(0)) => return Err(End::LOST),
+                Poll::Ready(Err(error)) => return Err(End::LOST.because(&error)),
                 Poll::Ready(Ok(_)) => {}
             }
         }
@@ -265,12 +286,15 @@ where
         };
         self.memory.metrics.packets_in(packet).add(1);
         match event {
-            ServerEvent::Publish(publish) => self.on_publish(publish),
+            ServerEvent::Publish(publish) => {
+                self.on_publish(publish, None);
+                Ok(())
+            }
             ServerEvent::TooLarge {
                 publish,
                 payload_bytes,
             } => {
-                self.on_too_large(&publish, payload_bytes);
+                self.on_publish(publish, Some(payload_bytes));
                 Ok(())
             }
             ServerEvent::Repeated { packet_id, qos } => self.on_repeated(packet_id, qos),
@@ -347,7 +371,7 @@ where
         }
         self.subscribed = true;
         for (source, standing) in self.plan.standings() {
-            self.memory.ends.subscribed(source, standing);
+            self.memory.ends.subscribed(source, standing, &self.granted);
             if let Standing::Refused(why) = standing {
                 info!(source, reason = why, "route cannot subscribe at the broker");
             }
@@ -396,11 +420,11 @@ where
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
         match self.write.poll_write(&mut self.stream, cx) {
             Poll::Ready(Ok(0)) => match Pin::new(&mut self.stream).poll_flush(cx) {
-                Poll::Ready(Err(_)) => Err(End::LOST),
+                Poll::Ready(Err(error)) => Err(End::LOST.because(&error)),
                 Poll::Ready(Ok(())) | Poll::Pending => Ok(false),
             },
             Poll::Ready(Ok(_)) => Ok(true),
-            Poll::Ready(Err(_)) => Err(End::LOST),
+            Poll::Ready(Err(error)) => Err(End::LOST.because(&error)),
             Poll::Pending => Ok(false),
         }
     }

@@ -1,61 +1,93 @@
-//! Our own messages on their way back from a broker that can neither be told nor tell: 3.1.1 has no mark. [mqtt 13: loops]
+//! Restores the loop marks of our own messages when an MQTT 3.1.1 broker sends them back.
 //!
-//! Named loss N10: a genuine message that repeats ours within the window is dropped, too.
+//! MQTT 3.1.1 has no properties to carry the marks, so a message is recognized by its topic and
+//! payload. The route that reads it then decides, as with MQTT 5, whether it is an echo or the
+//! next stage of a pipeline.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
+use std::hash::BuildHasher;
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use weida_bridge::Via;
 
 use crate::codec::Publish;
 
-/// Messages remembered.
-const MAX: usize = 1024;
-/// For how long.
-const WINDOW: Duration = Duration::from_secs(5);
+/// The most publishes that are remembered.
+const MAX_SENT: usize = 65_536;
+/// How long a publish is remembered.
+const WINDOW: Duration = Duration::from_secs(60);
 
-/// What we published lately.
+/// Recent publishes on topics that this connection subscribes to.
 #[derive(Debug, Default)]
-pub(super) struct Echo {
-    sent: VecDeque<([u8; 32], Instant)>,
+pub(super) struct EchoWindow {
+    expected: HashMap<u64, Expected>,
+    /// Digest and sequence number of each publish, oldest first.
+    sent: VecDeque<(u64, u64, Instant)>,
+    next_seq: u64,
+    keep_until: Option<Instant>,
 }
 
-impl Echo {
-    /// We publish this.
-    pub(super) fn note(&mut self, publish: &Publish, now: Instant) {
-        if self.sent.len() >= MAX {
-            self.sent.pop_front();
-        }
-        self.sent.push_back((digest(publish), now));
+#[derive(Debug)]
+struct Expected {
+    copies: usize,
+    last_seq: u64,
+    via: Via,
+}
+
+impl EchoWindow {
+    /// Remembers a publish and its marks.
+    pub(super) fn sent(&mut self, publish: &Publish, via: &Via, now: Instant) {
+        self.expire(now);
+        let (digest, last_seq) = (self.digest(publish), self.next_seq);
+        self.next_seq += 1;
+        self.sent.push_back((digest, last_seq, now));
+        let copies = self.expected.get(&digest).map_or(0, |known| known.copies) + 1;
+        let expected = Expected {
+            copies,
+            last_seq,
+            via: via.clone(),
+        };
+        self.expected.insert(digest, expected);
     }
 
-    /// Whether this is ours; each of our messages is taken for itself once.
-    pub(super) fn is_ours(&mut self, publish: &Publish, now: Instant) -> bool {
-        while self
-            .sent
-            .front()
-            .is_some_and(|(_, at)| now.saturating_duration_since(*at) > WINDOW)
+    /// Returns the marks of a message that we published. Each publish matches once.
+    pub(super) fn received(&mut self, publish: &Publish, now: Instant) -> Option<Via> {
+        self.expire(now);
+        if self.expected.is_empty() {
+            return None;
+        }
+        let digest = self.digest(publish);
+        let expected = self.expected.get_mut(&digest)?;
+        expected.copies -= 1;
+        match expected.copies {
+            0 => self.expected.remove(&digest).map(|expected| expected.via),
+            _ => Some(expected.via.clone()),
+        }
+    }
+
+    /// Restarts the window, because echoes may have been waiting at the broker.
+    pub(super) fn extend(&mut self, now: Instant) {
+        self.keep_until = Some(now + WINDOW);
+    }
+
+    fn expire(&mut self, now: Instant) {
+        let may_expire = self.keep_until.is_none_or(|until| until < now);
+        while let Some(&(digest, seq, at)) = self.sent.front()
+            && (self.sent.len() >= MAX_SENT || (may_expire && at + WINDOW < now))
         {
             self.sent.pop_front();
+            let expected = self.expected.get(&digest);
+            if expected.is_some_and(|expected| expected.last_seq == seq) {
+                self.expected.remove(&digest);
+            }
         }
-        if self.sent.is_empty() {
-            return false;
-        }
-        let digest = digest(publish);
-        let found = self.sent.iter().position(|(sent, _)| *sent == digest);
-        found.and_then(|at| self.sent.remove(at)).is_some()
     }
-}
 
-fn digest(publish: &Publish) -> [u8; 32] {
-    let topic = publish.topic.as_bytes();
-    let mut hasher = Sha256::new();
-    // The length keeps `a` + `bc` apart from `ab` + `c`.
-    hasher.update((topic.len() as u64).to_be_bytes());
-    hasher.update(topic);
-    hasher.update(&publish.payload);
-    hasher.finalize().into()
+    fn digest(&self, publish: &Publish) -> u64 {
+        let message = (publish.topic.as_bytes(), &publish.payload[..]);
+        self.expected.hasher().hash_one(message)
+    }
 }
 
 #[cfg(test)]
@@ -71,32 +103,30 @@ mod tests {
         }
     }
 
-    /// Named loss N10: the second of two equal messages is genuine and passes, one alone within the window does not.
     #[tokio::test(start_paused = true)]
-    async fn mqtt_n10_the_echo_window_can_eat_a_genuine_repetition() {
-        let now = Instant::now();
-        let mut echo = Echo::default();
-        echo.note(&publish("a", "bc"), now);
-        assert!(!echo.is_ours(&publish("ab", "c"), now));
-        assert!(
-            echo.is_ours(&publish("a", "bc"), now),
-            "ours, or the same by somebody else"
-        );
-        assert!(!echo.is_ours(&publish("a", "bc"), now), "once each");
-        echo.note(&publish("a", "bc"), now);
-        let later = now + WINDOW + Duration::from_millis(1);
-        assert!(!echo.is_ours(&publish("a", "bc"), later));
+    async fn mqtt_n10_each_publish_matches_one_identical_message_within_the_window() {
+        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        let ours = publish("a", "bc");
+        window.sent(&ours, &Via::new(), now);
+        assert!(window.received(&publish("ab", "c"), now).is_none());
+        assert!(window.received(&ours, now).is_some());
+        assert!(window.received(&ours, now).is_none());
+
+        window.sent(&ours, &Via::new(), now);
+        window.sent(&ours, &Via::new(), now);
+        window.extend(now + WINDOW);
+        assert!(window.received(&ours, now + 2 * WINDOW).is_some());
+        assert!(window.received(&ours, now + 3 * WINDOW).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn mqtt_13_11_the_window_is_bounded() {
-        let now = Instant::now();
-        let mut echo = Echo::default();
-        echo.note(&publish("first", ""), now);
-        for _ in 0..MAX {
-            echo.note(&publish("more", ""), now);
+    async fn the_window_is_bounded() {
+        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        window.sent(&publish("first", ""), &Via::new(), now);
+        for _ in 0..MAX_SENT {
+            window.sent(&publish("more", ""), &Via::new(), now);
         }
-        assert!(!echo.is_ours(&publish("first", ""), now));
-        assert_eq!(echo.sent.len(), MAX);
+        assert_eq!(window.sent.len(), MAX_SENT);
+        assert!(window.received(&publish("first", ""), now).is_none());
     }
 }

@@ -3,7 +3,9 @@
 use std::io;
 
 use tracing::{debug, warn};
+use weida_bridge::Reason;
 
+use super::config::BrokerAddr;
 use super::dial::DialError;
 use super::metrics::Ended;
 use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};
@@ -18,6 +20,8 @@ pub(super) struct End {
     pub(super) why: &'static str,
     /// The reason of the broker.
     pub(super) code: Option<ReasonCode>,
+    /// The words of the broker or the operating system.
+    pub(super) detail: Option<String>,
     /// Where it sends us.
     pub(super) reference: Option<Utf8Bytes>,
 }
@@ -29,6 +33,7 @@ impl End {
             say: None,
             why,
             code: None,
+            detail: None,
             reference: None,
         }
     }
@@ -36,6 +41,47 @@ impl End {
     pub(super) const fn saying(mut self, reason: ReasonCode) -> Self {
         self.say = Some(reason);
         self
+    }
+
+    pub(super) fn because(mut self, detail: &dyn std::fmt::Display) -> Self {
+        self.detail = Some(detail.to_string());
+        self
+    }
+
+    /// Returns whether a message that we sent can have ended the connection.
+    pub(super) const fn may_be_caused_by_message(&self) -> bool {
+        match self.ended {
+            Ended::Lost | Ended::Stalled | Ended::ProtocolError => true,
+            Ended::Refused => !matches!(
+                self.code,
+                Some(
+                    ReasonCode::ServerBusy
+                        | ReasonCode::ServerShuttingDown
+                        | ReasonCode::KeepAliveTimeout
+                        | ReasonCode::MessageRateTooHigh
+                        | ReasonCode::QuotaExceeded
+                        | ReasonCode::AdministrativeAction
+                        | ReasonCode::ConnectionRateExceeded
+                        | ReasonCode::MaximumConnectTime
+                )
+            ),
+            Ended::Unreachable
+            | Ended::Tls
+            | Ended::Handshake
+            | Ended::Silent
+            | Ended::TakenOver
+            | Ended::Redirected
+            | Ended::Asked
+            | Ended::Shutdown => false,
+        }
+    }
+
+    /// Returns the reason for a route's state.
+    pub(super) fn explain(&self, addr: &BrokerAddr) -> Reason {
+        match &self.detail {
+            Some(detail) => format!("{} ({addr}: {detail})", self.why).into(),
+            None => format!("{} ({addr})", self.why).into(),
+        }
     }
 
     pub(super) const LOST: Self = Self::new(Ended::Lost, "the broker closed the connection");
@@ -46,6 +92,7 @@ impl End {
             Ended::ProtocolError,
             "the broker violated the MQTT protocol",
         )
+        .because(&violation)
         .saying(violation.reason_code())
     }
 
@@ -63,9 +110,25 @@ impl End {
         };
         Self {
             code: Some(disconnect.reason),
+            detail: Some(describe(
+                disconnect.reason,
+                disconnect.properties.reason_string.as_ref(),
+            )),
             reference: disconnect.properties.server_reference,
             ..Self::new(ended, why)
         }
+    }
+}
+
+/// Formats a reason code and the broker's Reason String.
+pub(super) fn describe(code: ReasonCode, words: Option<&Utf8Bytes>) -> String {
+    let code = format!("{code:?} (0x{:02x})", code.code());
+    match words {
+        Some(words) => format!(
+            "{code}, \"{:.256}\"",
+            words.as_str().escape_debug().to_string()
+        ),
+        None => code,
     }
 }
 
@@ -112,5 +175,8 @@ pub(super) fn unreachable(error: &DialError) -> End {
     };
     let source = std::error::Error::source(error).map(ToString::to_string);
     debug!(%error, source, "connection attempt failed");
-    End::new(ended, why)
+    End {
+        detail: source,
+        ..End::new(ended, why)
+    }
 }

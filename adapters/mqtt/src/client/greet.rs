@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::config::Broker;
-use super::end::End;
+use super::end::{End, describe};
 use super::metrics::Ended;
 use crate::codec::{
     ClientId, Connack, Connect, ConnectProperties, Packet, QoS, ReasonCode, Version, Violation,
@@ -20,8 +20,20 @@ use crate::state::{Beat, ClientConnection, Granted, ServerEvent};
 /// Topic aliases, each way.
 pub(super) const ALIASES: u16 = 16;
 
+/// Payloads up to this size are read even if they exceed `max_message_bytes`, so that their dead
+/// letters are complete. Larger ones are skipped as they arrive.
+const DEAD_LETTER_BYTES: usize = 8 << 20;
+/// Room for the topic and the properties of a PUBLISH.
+const HEADER_BYTES: usize = 512 << 10;
+
+/// Returns the size of the largest packet that is read whole.
+///
+/// CONNECT does not announce it, because a broker silently discards what exceeds a client's
+/// Maximum Packet Size [MQTT-3.1.2-25].
 pub(super) fn max_packet(broker: &Broker) -> NonZeroU32 {
-    NonZeroU32::new(broker.max_packet_bytes()).unwrap_or(NonZeroU32::MAX)
+    let bytes = broker.max_message_bytes.max(DEAD_LETTER_BYTES) + HEADER_BYTES;
+    let bytes = u32::try_from(bytes).ok().and_then(NonZeroU32::new);
+    bytes.unwrap_or(NonZeroU32::MAX)
 }
 
 /// What we ask for.
@@ -49,7 +61,6 @@ pub(super) fn connect(
             Version::V5 => ConnectProperties {
                 session_expiry_secs: persistent.then(|| secs(broker.session_expiry)),
                 receive_maximum: NonZeroU16::new(broker.receive_maximum),
-                maximum_packet_bytes: Some(max_packet(broker)),
                 topic_alias_maximum: Some(ALIASES),
                 ..ConnectProperties::default()
             },
@@ -142,6 +153,10 @@ fn refused(connack: Connack) -> End {
     };
     End {
         code: Some(connack.reason),
+        detail: Some(describe(
+            connack.reason,
+            connack.properties.reason_string.as_ref(),
+        )),
         reference: connack.properties.server_reference,
         ..End::new(ended, why)
     }

@@ -1,45 +1,59 @@
-//! What the broker sent at QoS 1 and 2 and we have not finished: answers leave in the order of the messages, and identifiers of
-//! QoS 2 outlive connections and the process. [MQTT5 4.3.3] [MQTT5 4.6] [mqtt 13: inbound]
+//! Tracks QoS 1 and 2 messages from the broker until they are acknowledged.
 //!
-//! A message of QoS 2 is handed to the routes once, also when its connection ends before they have answered: the broker sends
-//! it again then, and hears the answer that the first one gets.
+//! Acknowledgements leave in the order in which the messages arrived (MQTT 5.0 §4.6). A message
+//! stays in its routes when its connection ends. If the broker redelivers it, the redelivery waits
+//! for the result of the first copy, so that a reconnect neither duplicates nor reorders messages.
 
-use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
 
-use crate::codec::{PacketId, QoS, ReasonCode};
-use crate::io::{AckLine, Left, Owed, RefusedPublish, Verdict};
-use crate::metrics::Cause;
+use rustc_hash::{FxBuildHasher, FxHashMap};
+use weida_bridge::AckTag;
+
+use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 use crate::session::{Exchange, Keeper, Received, Token};
 
-/// Messages of one broker connection and of those before it.
+/// How a message is acknowledged. Of the results of several routes, the greatest applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Disposition {
+    /// No route reads the topic.
+    Unmatched,
+    Accepted,
+    Rejected,
+    /// A request without a valid Response Topic.
+    InvalidRequest,
+    /// A request beyond the route's `max_pending_replies`.
+    TooManyRequests,
+    /// Not acknowledged. The broker redelivers it on the next connection.
+    Requeue,
+}
+
+/// Unacknowledged messages of the current connection and of earlier ones.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    line: AckLine,
+    messages: FxHashMap<PacketId, Unacked>,
+    /// The messages that arrived on the current connection, oldest first.
+    order: VecDeque<PacketId>,
+    arrivals: u64,
+    /// QoS 2 identifiers between PUBREC and PUBREL. They survive a restart.
     received: Received,
-    /// Messages of QoS 2 whose connection ended before their routes had answered, by their old serial.
-    late: HashMap<u64, Late>,
-    /// Repeats of those: the serial that waits for the answer.
-    repeats: HashMap<PacketId, u64>,
 }
 
 #[derive(Debug)]
-struct Late {
-    packet_id: PacketId,
+struct Unacked {
+    /// The arrival count, followed by the 16 bits of the packet identifier.
+    tag: AckTag,
+    qos: QoS,
+    /// A hash of topic and payload, in case the broker has forgotten the message and reuses its
+    /// identifier.
+    digest: u64,
+    /// The number of results that are still to come.
     pending: u32,
-    verdict: Verdict,
-}
-
-/// What a message is to the routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Arrival {
-    /// Theirs; its answers come under this serial.
-    New(u64),
-    /// They have it, or had it.
-    Known,
+    disposition: Disposition,
 }
 
 impl Inbox {
-    /// An inbox whose identifiers are kept; `ids` are those of an earlier run of the process, each answered by PUBREC.
+    /// Creates an inbox that stores its QoS 2 identifiers. `ids` are those of an earlier run.
     pub(super) fn new(keeper: Keeper, ids: Vec<PacketId>) -> Self {
         let mut received = Received::of_broker(keeper);
         received.restore(ids.iter().copied());
@@ -52,125 +66,91 @@ impl Inbox {
         }
     }
 
-    /// A connection opened; `session_present`: the broker remembers what it sent on the last one. Gives the serials of messages
-    /// that it sends again as if they were new.
-    pub(super) fn connect(&mut self, session_present: bool) -> Vec<u64> {
-        let left = self.line.abandon();
-        let repeats = std::mem::take(&mut self.repeats);
+    /// Starts a new connection.
+    pub(super) fn connect(&mut self, session_present: bool) {
+        self.order.clear();
         if !session_present {
-            // Its identifiers mean other messages now.
-            self.late.clear();
+            self.messages.clear();
             self.received.end();
-            return Vec::new();
         }
-        let mut again = Vec::new();
-        for Left {
-            serial,
-            owed,
-            pending,
-        } in left
+    }
+
+    /// Records a message. Returns its tag, or `None` if the routes already have it.
+    ///
+    /// The caller must follow a tag with [`routed`](Self::routed).
+    pub(super) fn arrive(&mut self, packet_id: PacketId, publish: &Publish) -> Option<AckTag> {
+        let qos = publish.qos;
+        let digest = FxBuildHasher.hash_one((publish.topic.as_bytes(), &publish.payload[..]));
+        self.order.push_back(packet_id);
+        if (publish.dup || qos == QoS::ExactlyOnce)
+            && let Some(first) = self.messages.get(&packet_id)
+            && (first.qos, first.digest) == (qos, digest)
+            && first.disposition != Disposition::Requeue
         {
-            let packet_id = owed.packet_id;
-            if owed.qos != QoS::ExactlyOnce {
-                again.push(serial);
-                continue;
-            }
-            if repeats.get(&packet_id) == Some(&serial) {
-                continue;
-            }
-            let late = Late {
-                packet_id,
-                pending,
-                verdict: owed.verdict,
-            };
-            if pending == 0 {
-                self.decide_late(&late);
-            } else {
-                self.late.insert(serial, late);
-            }
+            return None;
         }
-        again
-    }
-
-    /// A message came: it takes its place in the line of answers.
-    pub(super) fn arrive(&mut self, packet_id: PacketId, qos: QoS) -> Arrival {
-        let serial = self.line.open(packet_id, qos);
-        if qos != QoS::ExactlyOnce {
-            return Arrival::New(serial);
-        }
-        // The broker's window bounds them, and the identifiers themselves do.
-        match self.received.begin(packet_id, false, usize::MAX) {
-            Ok(Some(Exchange::Deciding)) => {
-                self.repeats.insert(packet_id, serial);
-                Arrival::Known
-            }
-            Ok(Some(decided @ (Exchange::Accepted(_) | Exchange::Refused(_)))) => {
-                self.line.settle(serial, heard(decided));
-                Arrival::Known
-            }
-            Ok(None | Some(Exchange::Unsure)) | Err(_) => Arrival::New(serial),
-        }
-    }
-
-    /// The message waits for so many answers of routes, and for one [`settle`](Self::settle) more.
-    pub(super) fn expect(&mut self, serial: u64, answers: u32) {
-        self.line.expect(serial, answers);
-    }
-
-    pub(super) fn settle(&mut self, serial: u64, verdict: Verdict) {
-        let Some(late) = self.late.get_mut(&serial) else {
-            return self.line.settle(serial, verdict);
+        let is_known = qos == QoS::ExactlyOnce
+            && matches!(
+                self.received.begin(packet_id, false, usize::MAX),
+                Ok(Some(Exchange::Accepted(_)))
+            );
+        self.arrivals += 1;
+        let tag = self.arrivals << 16 | u64::from(packet_id.get());
+        let message = Unacked {
+            tag,
+            qos,
+            digest,
+            pending: 0,
+            disposition: Disposition::Accepted,
         };
-        late.verdict = late.verdict.max(verdict);
-        late.pending = late.pending.saturating_sub(1);
-        if late.pending == 0
-            && let Some(late) = self.late.remove(&serial)
-        {
-            self.decide_late(&late);
+        self.messages.insert(packet_id, message);
+        (!is_known).then_some(tag)
+    }
+
+    /// Records how many routes will report a result, and the result of the others.
+    pub(super) fn routed(&mut self, tag: AckTag, pending: u32, disposition: Disposition) {
+        if let Some(message) = self.find(tag) {
+            (message.pending, message.disposition) = (pending, disposition);
         }
     }
 
-    fn decide_late(&mut self, late: &Late) {
-        self.received
-            .decide_late(late.packet_id, stands(late.verdict));
-        if let Some(serial) = self.repeats.remove(&late.packet_id) {
-            let decided = self.received.decided(late.packet_id);
-            let verdict = decided.map_or(Verdict::Withheld, heard);
-            self.line.settle(serial, verdict);
+    /// Records the result of one route.
+    pub(super) fn settle(&mut self, tag: AckTag, disposition: Disposition) {
+        if let Some(message) = self.find(tag) {
+            message.pending = message.pending.saturating_sub(1);
+            message.disposition = message.disposition.max(disposition);
         }
     }
 
-    /// The oldest message, once all its answers are there.
-    pub(super) fn pop(&mut self) -> Option<Owed> {
-        self.line.pop()
+    fn find(&mut self, tag: AckTag) -> Option<&mut Unacked> {
+        let packet_id = PacketId::new(u16::try_from(tag & 0xffff).ok()?)?;
+        let message = self.messages.get_mut(&packet_id)?;
+        (message.tag == tag).then_some(message)
     }
 
-    /// The message is about to be answered with `code`, and its identifier is remembered when PUBREL follows; the packet
-    /// waits for what this gives.
-    pub(super) fn answered(&mut self, owed: &Owed, code: ReasonCode, released: bool) -> Token {
-        if owed.qos != QoS::ExactlyOnce {
-            return Token::KEPT;
+    /// Removes the oldest message if all of its routes have reported.
+    pub(super) fn pop(&mut self) -> Option<(PacketId, QoS, Disposition)> {
+        let packet_id = *self.order.front()?;
+        if self.messages.get(&packet_id)?.pending > 0 {
+            return None;
         }
-        if !released {
-            self.received.decide(owed.packet_id, None);
-            return self.received.changed();
-        }
-        let accepted = Exchange::Accepted(code);
-        self.received.decide(owed.packet_id, Some(accepted));
-        match self.received.is_kept(owed.packet_id) {
-            true => self.received.changed(),
-            false => self.received.keep(owed.packet_id),
-        }
+        self.order.pop_front();
+        let message = self.messages.remove(&packet_id)?;
+        Some((packet_id, message.qos, message.disposition))
     }
 
-    /// The message is not answered: the broker sends it again on the next connection, and the routes get it again.
-    pub(super) fn withheld(&mut self, owed: &Owed) {
-        if owed.qos == QoS::ExactlyOnce {
-            self.received.give_up(owed.packet_id);
+    /// Records that PUBREC is about to be sent, and returns the store write that it must wait for.
+    pub(super) fn pubrec(&mut self, packet_id: PacketId, pubrel_follows: bool) -> Token {
+        let accepted = pubrel_follows.then_some(Exchange::Accepted(ReasonCode::Success));
+        self.received.decide(packet_id, accepted);
+        match pubrel_follows && !self.received.is_kept(packet_id) {
+            true => self.received.keep(packet_id),
+            false => self.received.changed(),
         }
     }
 
-    /// The broker sent a message twice on one connection: whether it was answered by PUBREC, and what the next one waits for.
+    /// Handles a QoS 2 message that arrived twice on one connection. If PUBREC is due again,
+    /// returns the store write that it must wait for.
     pub(super) fn repeated(&mut self, packet_id: PacketId) -> Option<Token> {
         let accepted = matches!(
             self.received.decided(packet_id),
@@ -179,80 +159,14 @@ impl Inbox {
         accepted.then(|| self.received.changed())
     }
 
-    /// PUBREL: whether the identifier was known, and what PUBCOMP waits for.
+    /// Handles PUBREL. Returns whether the identifier was known, and the store write that PUBCOMP
+    /// must wait for.
     pub(super) fn release(&mut self, packet_id: PacketId) -> (bool, Token) {
         (self.received.release(packet_id), self.received.changed())
     }
 
-    /// Messages of this connection without an answer.
+    /// Returns the number of unacknowledged messages of the current connection.
     pub(super) fn len(&self) -> usize {
-        self.line.len()
-    }
-}
-
-/// How an exchange stands after this verdict.
-fn stands(verdict: Verdict) -> Exchange {
-    match verdict {
-        Verdict::Done => Exchange::Accepted(ReasonCode::Success),
-        Verdict::Nobody => Exchange::Accepted(ReasonCode::NoMatchingSubscribers),
-        Verdict::Refused(refused) => Exchange::Refused(refused.code),
-        Verdict::Withheld => Exchange::Unsure,
-    }
-}
-
-/// What a repeat hears of an exchange that was decided.
-fn heard(exchange: Exchange) -> Verdict {
-    match exchange {
-        Exchange::Accepted(ReasonCode::NoMatchingSubscribers) => Verdict::Nobody,
-        Exchange::Accepted(_) => Verdict::Done,
-        Exchange::Refused(code) => Verdict::Refused(RefusedPublish::new(code, Cause::Internal)),
-        Exchange::Unsure | Exchange::Deciding => Verdict::Withheld,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const TWO: QoS = QoS::ExactlyOnce;
-
-    fn id(value: u16) -> PacketId {
-        PacketId::new(value).unwrap()
-    }
-
-    fn new(inbox: &mut Inbox, value: u16) -> u64 {
-        match inbox.arrive(id(value), TWO) {
-            Arrival::New(serial) => {
-                inbox.expect(serial, 1);
-                inbox.settle(serial, Verdict::Nobody);
-                serial
-            }
-            Arrival::Known => panic!("{value} is known"),
-        }
-    }
-
-    /// The routes get a message once, whichever connection hears their answer; only one that they could not judge comes again.
-    #[test]
-    fn mqtt_13_5_a_repeat_hears_the_answer_of_the_first() {
-        let mut inbox = Inbox::default();
-        let (done, unknown) = (new(&mut inbox, 1), new(&mut inbox, 2));
-        inbox.connect(true);
-        assert_eq!(inbox.arrive(id(1), TWO), Arrival::Known);
-        assert_eq!(inbox.arrive(id(2), TWO), Arrival::Known);
-        // The repeats are cut off, too.
-        inbox.connect(true);
-        assert_eq!(inbox.arrive(id(1), TWO), Arrival::Known);
-        assert_eq!(inbox.pop(), None);
-        inbox.settle(done, Verdict::Done);
-        let owed = inbox.pop().unwrap();
-        assert_eq!((owed.packet_id, owed.verdict), (id(1), Verdict::Done));
-        inbox.answered(&owed, ReasonCode::Success, true);
-        assert!(inbox.repeated(id(1)).is_some());
-        assert!(inbox.release(id(1)).0 && !inbox.release(id(1)).0);
-        inbox.settle(unknown, Verdict::Withheld);
-        new(&mut inbox, 2);
-        inbox.connect(false);
-        new(&mut inbox, 2);
-        assert_eq!(inbox.len(), 1);
+        self.order.len()
     }
 }

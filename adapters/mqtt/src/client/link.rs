@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_bridge::ConnectionState;
 
 use super::config::{BrokerAddr, VersionChoice};
 use super::dial::Dial;
 use super::driver::{Driver, Opened};
 use super::end::{End, is_broken, unreachable};
-use super::ends::{Ends, Fate, Owed};
 use super::greet::{ALIASES, connect, greet, max_packet};
 use super::memory::Memory;
 use super::metrics::{BrokerState, BrokerStatus, Ended};
@@ -26,11 +26,9 @@ use crate::state::{ClientConnection, ClientTerms};
 const REMEMBER_VERSION: Duration = Duration::from_secs(600);
 
 /// The connections of one shard of a broker's routes.
-pub(super) struct Link<D, E: Ends> {
+pub(super) struct Link<D> {
     pub(super) dial: D,
-    pub(super) memory: Memory<E>,
-    /// Which of the broker's connections this is.
-    pub(super) number: usize,
+    pub(super) memory: Memory,
     pub(super) client_id: ClientId,
     /// The broker is to keep our session while we are away.
     pub(super) persistent: bool,
@@ -39,7 +37,7 @@ pub(super) struct Link<D, E: Ends> {
     pub(super) drain: Duration,
     pub(super) place: Place,
     /// Another configuration.
-    pub(super) orders: Arc<Orders<E>>,
+    pub(super) orders: Arc<Orders>,
 }
 
 /// Where to go next, and in which version.
@@ -62,10 +60,12 @@ struct Over {
     end: End,
     opened: Option<Instant>,
     useful: bool,
+    /// Whether a message in flight may have ended it.
+    interrupted: bool,
     version: Version,
 }
 
-impl<D: Dial, E: Ends> Link<D, E> {
+impl<D: Dial> Link<D> {
     /// Keeps the broker connected until `stop`; then what is on its way has `drain` to finish.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut pacing = Pacing::new(self.memory.broker.reconnect);
@@ -113,21 +113,8 @@ impl<D: Dial, E: Ends> Link<D, E> {
                 break;
             }
         }
-        self.memory.ends.stop();
-        self.memory
-            .ends
-            .closed("the gateway is shutting down", false);
-        // What is written down goes on in the next run, unless somebody takes it on in this one.
-        for sent in self.memory.outbox.drain() {
-            let Some(owed) = sent.owed else { continue };
-            if let Some(kept) = &sent.kept
-                && orders.is_left()
-                && owed.is_awaited()
-            {
-                self.memory.record.finished(kept);
-            }
-            owed.finished(Fate::Unknown);
-        }
+        let state = ConnectionState::Reconnecting("the gateway is shutting down".into());
+        self.memory.ends.closed(&state);
     }
 
     fn addr(&self) -> BrokerAddr {
@@ -159,6 +146,7 @@ impl<D: Dial, E: Ends> Link<D, E> {
             end,
             opened: None,
             useful: false,
+            interrupted: false,
             version,
         };
         let addr = self.addr();
@@ -213,7 +201,7 @@ impl<D: Dial, E: Ends> Link<D, E> {
         }
         info!(addr = %self.addr(), ?version, session_present = granted.session_present, "connected");
         metrics.set_status(
-            self.number,
+            self.memory.link,
             BrokerStatus {
                 state: BrokerState::Running,
                 reason: None,
@@ -235,11 +223,16 @@ impl<D: Dial, E: Ends> Link<D, E> {
                 End::new(Ended::Asked, "an operator requested a reconnect").saying(ReasonCode::Success)
             }
             () = orders.told() => {
-                End::new(Ended::Asked, "the configuration has changed").saying(ReasonCode::Success)
+                driver.close_soon(End::new(Ended::Asked, "the configuration has changed"));
+                driver.serve().await
             }
         };
         let useful = driver.was_useful();
         let (stream, write) = driver.farewell(&end);
+        let interrupted = self.memory.outbox.on_wire() > 0 && end.may_be_caused_by_message();
+        let reason = end.explain(&self.addr());
+        self.memory
+            .disconnected(&end, &reason, useful, orders.is_left());
         if end.say.is_some() {
             close(stream, write).await;
         }
@@ -247,6 +240,7 @@ impl<D: Dial, E: Ends> Link<D, E> {
             end,
             opened: Some(opened),
             useful,
+            interrupted,
             version,
         }
     }
@@ -291,6 +285,8 @@ impl<D: Dial, E: Ends> Link<D, E> {
             Ended::Redirected => Ending::Refused,
             Ended::TakenOver => Ending::TakenOver,
             Ended::Asked => Ending::Redirected,
+            _ if over.interrupted && !over.useful => Ending::Interrupted,
+            Ended::Refused if over.interrupted => Ending::Interrupted,
             Ended::Refused
                 if matches!(
                     code,
@@ -319,15 +315,16 @@ impl<D: Dial, E: Ends> Link<D, E> {
             false => BrokerState::Connecting,
         };
         let (why, code) = (end.why, end.code.map(tracing::field::debug));
+        let detail = end.detail.as_deref();
         if end.ended == Ended::Asked {
             info!(reason = why, "reconnecting to broker");
         } else if metrics.status().reason != Some(why) {
-            warn!(reason = why, %addr, code, retry_in = ?wait, "no connection to the broker");
+            warn!(reason = why, %addr, code, detail, retry_in = ?wait, "no connection to the broker");
         } else {
-            debug!(reason = why, %addr, code, retry_in = ?wait, "no connection to the broker");
+            debug!(reason = why, %addr, code, detail, retry_in = ?wait, "no connection to the broker");
         }
         metrics.set_status(
-            self.number,
+            self.memory.link,
             BrokerStatus {
                 state,
                 reason: Some(why),
@@ -335,6 +332,9 @@ impl<D: Dial, E: Ends> Link<D, E> {
                 version: None,
             },
         );
-        self.memory.ends.closed(why, broken);
+        self.memory.ends.closed(&match broken {
+            true => ConnectionState::Failed(end.explain(addr)),
+            false => ConnectionState::Reconnecting(end.explain(addr)),
+        });
     }
 }

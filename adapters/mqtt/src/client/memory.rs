@@ -1,50 +1,71 @@
 //! What one connection to a broker leaves to the next, and what a process leaves to the next one. [mqtt 13]
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use weida_bridge::{MessageId, Outcome, Reason, RouteId};
 
 use super::config::Broker;
-use super::echo::Echo;
-use super::ends::{Ends, Owed};
+use super::echo::EchoWindow;
+use super::end::End;
 use super::inbox::Inbox;
-use super::metrics::BrokerMetrics;
+use super::metrics::{BrokerMetrics, Ended};
 use super::plan::Subscriptions;
 use super::record::{Kept, Record, Sent};
 use super::retained::Retained;
-use crate::codec::{Publish, QoS, TopicFilter};
+use crate::bridge::{BrokerEnds, PendingDelivery};
+use crate::codec::{Publish, QoS, TopicFilter, TopicName};
 use crate::router::Message;
 use crate::session::Entry;
-use crate::state::{Granted, Outbox};
+use crate::state::{Granted, Outbox, Resend};
 use crate::store::{BrokerRows, StoredSession};
 
+/// How long after a reconnect an interrupted QoS 2 exchange waits for its route to resend it.
+const HOLD: Duration = Duration::from_secs(10);
+/// The number of connections that a message without a route may end before it is dropped.
+const MAX_LOSSES: u8 = 4;
+
 /// What outlives the connections of one link.
-pub(super) struct Memory<E: Ends> {
+pub(super) struct Memory {
+    /// Which of the broker's connections this is.
+    pub(super) link: usize,
     pub(super) broker: Arc<Broker>,
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) subscriptions: Arc<Subscriptions>,
-    pub(super) ends: E,
+    pub(super) ends: BrokerEnds,
     pub(super) record: Record,
     /// Messages of QoS 1 and 2 toward the broker.
-    pub(super) outbox: Outbox<Sent<E::Owed>>,
+    pub(super) outbox: Outbox<Sent>,
     /// Messages that nobody but us would send again and that the broker refused for now. They stay written down.
     pub(super) refused: Vec<Kept>,
     pub(super) inbox: Inbox,
     /// The broker's half of the session began with an earlier process, which may have left QoS 2 messages half done.
     pub(super) inherited: Option<bool>,
     pub(super) retained: Retained,
-    pub(super) echo: Echo,
+    pub(super) echo: EchoWindow,
+    /// Interrupted QoS 2 exchanges. A resent message continues its exchange, so that the broker
+    /// does not get it twice.
+    held: HashMap<(RouteId, MessageId), u64>,
+    pub(super) release_held_at: Option<Instant>,
+    /// Whether the broker has ever left a message unacknowledged while acknowledging a later one.
+    pub(super) skips_publishes: bool,
+    /// On MQTT 3.1.1, the filters that the resumed session already had.
+    resubscribed: Vec<TopicFilter>,
 }
 
-impl<E: Ends> Memory<E> {
+impl Memory {
     pub(super) fn new(
+        link: usize,
         broker: Arc<Broker>,
         metrics: Arc<BrokerMetrics>,
         subscriptions: Arc<Subscriptions>,
-        ends: E,
+        ends: BrokerEnds,
     ) -> Self {
         Self {
+            link,
             broker,
             metrics,
             subscriptions,
@@ -55,7 +76,11 @@ impl<E: Ends> Memory<E> {
             inbox: Inbox::default(),
             inherited: None,
             retained: Retained::default(),
-            echo: Echo::default(),
+            echo: EchoWindow::default(),
+            held: HashMap::new(),
+            release_held_at: None,
+            skips_publishes: false,
+            resubscribed: Vec::new(),
         }
     }
 
@@ -88,7 +113,8 @@ impl<E: Ends> Memory<E> {
             let (seq, expires_at) = (copy.seq, copy.message.expires_at());
             let kept = Kept::restored(copy, !released);
             let sent = Sent {
-                owed: None,
+                pending: None,
+                losses: 0,
                 expires_at,
                 kept: Some(kept),
             };
@@ -115,7 +141,16 @@ impl<E: Ends> Memory<E> {
     /// Puts a message into the outbox that nobody but us would send again.
     fn take_in(&mut self, message: &Message) {
         let publish = message.publish().clone();
-        self.push(publish, message.expires_at(), None, Instant::now());
+        let (seq, expires_at) = (self.outbox.next_seq(), message.expires_at());
+        let sent = Sent {
+            pending: None,
+            losses: 0,
+            expires_at,
+            kept: self
+                .record
+                .keep(&publish, seq, true, expires_at, Instant::now()),
+        };
+        self.outbox.push(publish, sent);
     }
 
     /// Puts a message of QoS 1 or 2 into the outbox.
@@ -123,36 +158,137 @@ impl<E: Ends> Memory<E> {
         &mut self,
         publish: Publish,
         expires_at: Option<Instant>,
-        owed: Option<E::Owed>,
+        pending: Option<PendingDelivery>,
         now: Instant,
     ) {
         debug_assert!(
             publish.qos != QoS::AtMostOnce,
             "QoS 0 messages are never acknowledged"
         );
-        let only_here = owed.as_ref().is_none_or(Owed::is_only_here);
+        if !self.held.is_empty()
+            && let Some(delivery) = &pending
+            && let Some(seq) = self.held.remove(&self.key_of(delivery))
+            && let Some(sent) = self.outbox.unhold(seq)
+        {
+            sent.pending = pending;
+            return;
+        }
+        let only_here = pending.as_ref().is_some_and(PendingDelivery::is_only_copy);
         let seq = self.outbox.next_seq();
         let kept = self.record.keep(&publish, seq, only_here, expires_at, now);
         let sent = Sent {
-            owed,
+            pending,
+            losses: 0,
             expires_at,
             kept,
         };
         self.outbox.push(publish, sent);
     }
 
+    fn key_of(&self, pending: &PendingDelivery) -> (RouteId, MessageId) {
+        (self.ends.sinks.route(pending).clone(), pending.message_id())
+    }
+
+    /// Ends the interrupted QoS 2 exchanges that no route has resent, to free the broker's window.
+    pub(super) fn release_held(&mut self) {
+        self.release_held_at = None;
+        for (_, seq) in self.held.drain() {
+            self.outbox.release(seq);
+        }
+    }
+
+    /// Returns the unsent messages that must not overtake `first` to their route.
+    pub(super) fn return_unsent(&mut self, first: &PendingDelivery) {
+        let follows = |sent: &Sent| {
+            sent.pending
+                .as_ref()
+                .is_some_and(|next| next.has_key_of(first))
+        };
+        for sent in self.outbox.discard_unsent(follows) {
+            if let Some(kept) = &sent.kept {
+                self.record.finished(kept);
+            }
+            if let Some(pending) = &sent.pending {
+                self.ends.complete(pending, Outcome::Unavailable, None);
+            }
+        }
+        self.ends.sinks.return_unsent(Some(first));
+        self.ends.sinks.flush();
+    }
+
+    /// Returns all unfinished deliveries to their routes, which decide what is resent.
+    ///
+    /// `is_removed` means that the routes continue with another broker.
+    pub(super) fn disconnected(
+        &mut self,
+        end: &End,
+        reason: &Reason,
+        made_progress: bool,
+        is_removed: bool,
+    ) {
+        let mut is_suspect = end.may_be_caused_by_message();
+        // A broker that stays overloaded must not make its oldest messages look like poison.
+        let spends_attempt = is_suspect || made_progress || end.ended == Ended::Shutdown;
+        let (ends, held) = (&mut self.ends, &mut self.held);
+        ends.sinks.flush();
+        let mut poison = None;
+        let removed = self.outbox.interrupt(|message| {
+            let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
+            let Some(pending) = message.item.pending.take() else {
+                message.item.losses += u8::from(is_oldest_suspect);
+                if message.item.losses >= MAX_LOSSES {
+                    warn!(%reason, "dropped a stored message that keeps ending the connection");
+                    poison = message.item.kept.take();
+                    return Resend::Never;
+                }
+                return Resend::Unchanged;
+            };
+            let outcome = match message.is_on_wire && (spends_attempt || !pending.is_reliable) {
+                true => Outcome::Indeterminate,
+                false => Outcome::Unavailable,
+            };
+            ends.complete(&pending, outcome, Some(reason.clone()));
+            if !message.is_open_qos2 || is_removed {
+                return Resend::Never;
+            }
+            let route = ends.sinks.route(&pending).clone();
+            held.insert((route, pending.message_id()), message.seq);
+            Resend::Hold
+        });
+        ends.sinks.return_unsent(None);
+        // The next run sends the stored messages that their sources will not send again.
+        let keeps_rows = end.ended == Ended::Shutdown && !is_removed;
+        let rows = removed.into_iter().filter_map(|sent| sent.kept);
+        for kept in rows.filter(|_| !keeps_rows).chain(poison) {
+            self.record.finished(&kept);
+        }
+    }
+
+    /// Returns whether a retained message on `topic` is part of the set that an MQTT 3.1.1 broker
+    /// sends again for a subscription that the session already had.
+    pub(super) fn is_resubscription(&self, topic: &TopicName) -> bool {
+        let mut filters = self.resubscribed.iter();
+        self.retained.is_receiving_set() && filters.any(|filter| filter.matches(topic))
+    }
+
     /// A connection opened: what is unfinished goes on there. Gives the filters that the broker's session should give up.
     pub(super) fn connect(&mut self, granted: &Granted, now: Instant) -> Vec<TopicFilter> {
         let present = granted.session_present;
-        let again = self.inbox.connect(present);
-        self.ends.withdraw(&again);
+        self.inbox.connect(present);
+        self.echo.extend(now);
+        self.resubscribed = match present && !granted.version.is_v5() && !self.broker.retain_sync {
+            true => self.record.filters().to_vec(),
+            false => Vec::new(),
+        };
         if !present {
+            self.held.clear();
             // The broker has forgotten that it had them, and we know no more of them than their identifiers.
             let unknown = self.outbox.discard(Sent::is_unknown);
             for kept in unknown.into_iter().filter_map(|sent| sent.kept) {
                 self.record.finished(&kept);
             }
         }
+        self.release_held_at = (!self.held.is_empty()).then(|| now + HOLD);
         self.outbox.resume(present, granted.send_window);
         for (seq, sent) in self.outbox.numbered() {
             if let Some(kept) = &mut sent.kept {

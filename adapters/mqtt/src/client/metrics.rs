@@ -59,7 +59,7 @@ labels! {
 pub struct BrokerStatus {
     /// What is going on.
     pub state: BrokerState,
-    /// Why it is not running; for people.
+    /// Why it is not running, or why it has stopped receiving.
     pub reason: Option<&'static str>,
     /// Since when.
     pub since: Instant,
@@ -101,7 +101,7 @@ pub struct BrokerMetrics {
     pub bad_properties: Counter,
     /// Answers to requests that nobody waits for any more.
     pub late_reply: Counter,
-    /// Our own messages that came back unmarked and were dropped.
+    /// Our own messages that an MQTT 3.1.1 broker sent back.
     pub echoes: Counter,
     /// Retained values that crossed before.
     pub retained_known: Counter,
@@ -163,7 +163,9 @@ impl BrokerMetrics {
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
         let links = self.links();
-        let worst = links.iter().max_by_key(|status| status.state.index());
+        let worst = links
+            .iter()
+            .max_by_key(|status| (status.state.index(), status.reason.is_some()));
         *worst.expect("one link at least")
     }
 
@@ -188,6 +190,13 @@ impl BrokerMetrics {
     pub(super) fn set_status(&self, link: usize, status: BrokerStatus) {
         if let Some(known) = self.links().get_mut(link) {
             *known = status;
+        }
+    }
+
+    /// Sets or clears a warning on a connection that is running.
+    pub(super) fn set_reason(&self, link: usize, reason: Option<&'static str>) {
+        if let Some(status) = self.links().get_mut(link) {
+            status.reason = reason;
         }
     }
 

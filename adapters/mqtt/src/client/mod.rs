@@ -1,7 +1,7 @@
 //! The client of existing MQTT brokers: one connection per `[[broker]]`, and the routes on it. [mqtt 13]
 //!
 //! ```text
-//! link: dial, wait, dial again ──> driver: one connection, one task ──> ends (the floor above): routes
+//! link: dial, wait, dial again ──> driver: one connection, one task ──> bridge: the routes
 //!   pacing  version  redirects       plan     retained  echo              sources, sinks
 //! ```
 //!
@@ -19,7 +19,6 @@
 //! | `plan` | which filters are asked for, in which packets, and how they stand |
 //! | `retained` | what the broker sends again at every subscribe |
 //! | `echo` | our own messages on their way back, where the protocol has no mark |
-//! | `ends` | what the driver sees of the routes |
 //! | `renewal` | another configuration for what is dialled already |
 //! | `end` | how a connection ended |
 //! | `metrics` | counters and state of one broker |
@@ -31,7 +30,6 @@ mod dial;
 mod driver;
 mod echo;
 mod end;
-mod ends;
 mod greet;
 mod inbox;
 mod link;
@@ -51,8 +49,8 @@ pub use connector::MqttConnector;
 pub use metrics::{BrokerMetrics, BrokerState, BrokerStatus, Ended};
 pub use renewal::{BrokerRenewal, BrokerRenewer, Unchanged};
 
-pub(crate) use ends::{Ends, Fate, Owed, QOS0_BLOCK};
-pub(crate) use plan::{Standing, Subscriptions, Wanted};
+pub(crate) use inbox::Disposition;
+pub(crate) use plan::{Standing, Subscriptions, Wanted, subscription_id};
 
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,9 @@ const STABLE: Duration = Duration::from_secs(60);
 /// A connection on which something was settled is followed by the next one at once when it held for so long. A broker that
 /// throws us out each time as soon as we did something would be stormed else.
 const USEFUL: Duration = Duration::from_secs(1);
+/// The longest wait after a connection that a message may have ended. The route needs several
+/// connections to identify a poison message, and the other messages wait for that.
+const INTERRUPTED_MAX: Duration = Duration::from_secs(2);
 /// Between two attempts at a broker that refuses our login.
 const REFUSED_MIN: Duration = Duration::from_secs(30);
 const REFUSED_MAX: Duration = Duration::from_secs(600);
@@ -31,6 +34,8 @@ pub(super) enum Ending {
     Progress,
     /// It did not open, or broke before anything was settled.
     Barren,
+    /// It ended with messages in flight, possibly because of one of them.
+    Interrupted,
     /// The broker refuses us: 0x86, 0x87, 0x8A.
     Refused,
     /// Somebody took our session over: 0x8E.
@@ -72,7 +77,10 @@ impl Pacing {
         match ending {
             Ending::Redirected => Duration::ZERO,
             Ending::Progress if held >= USEFUL => Duration::ZERO,
-            Ending::Progress | Ending::Barren if held >= STABLE => Duration::ZERO,
+            Ending::Progress | Ending::Barren | Ending::Interrupted if held >= STABLE => {
+                Duration::ZERO
+            }
+            Ending::Interrupted => self.failures.next(rng).min(INTERRUPTED_MAX),
             Ending::Progress | Ending::Barren => self.failures.next(rng),
             Ending::Refused => self.refusals.next(rng),
             Ending::TakenOver => {

@@ -1,14 +1,15 @@
 //! Which filters are asked for, in which packets, and how each stands. [mqtt 13: subscribe, options]
 //!
-//! Two filters that share topics are asked for under different Subscription Identifiers, so that a copy says for which of
-//! them it came, whether the broker sends one copy for both or one for each. Where there are no identifiers, a filter inside
-//! another one is left out and served by it.
+//! Each filter has its own Subscription Identifier, so that a copy names the filters that it came
+//! for, whether the broker sends one copy for overlapping filters or one for each. Without
+//! identifiers, a filter inside another one is left out and served by it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_bridge::store::key_hash;
 
 use crate::codec::{
     Packet, PacketId, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeFilters,
@@ -59,44 +60,22 @@ pub(crate) enum Standing {
 }
 
 impl Subscriptions {
-    #[cfg(test)]
+    /// Merges equal filters into one subscription at their highest QoS.
     pub(crate) fn new(wanted: impl IntoIterator<Item = Wanted>) -> Self {
-        Self::after(&Self::default(), wanted)
-    }
-
-    /// Equal filters are one subscription at the highest QoS; overlapping ones get identifiers of their own. A filter that was subscribed `before` keeps its identifier: what the broker sends again has it.
-    pub(crate) fn after(before: &Self, wanted: impl IntoIterator<Item = Wanted>) -> Self {
-        let known = |filter: &TopicFilter| {
-            let found = before.entries.iter();
-            let mut found = found.filter(|entry| entry.wanted.filter == *filter);
-            found.next().map(|entry| entry.id)
-        };
         let mut entries: Vec<Entry> = Vec::new();
-        let mut fresh = Vec::new();
         for (source, wanted) in wanted.into_iter().enumerate() {
-            let mut all = entries.iter_mut().chain(&mut fresh);
-            match all.find(|entry| entry.wanted.filter == wanted.filter) {
+            let mut known = entries.iter_mut();
+            match known.find(|entry| entry.wanted.filter == wanted.filter) {
                 Some(entry) => {
                     entry.wanted.qos = entry.wanted.qos.max(wanted.qos);
                     entry.sources.push(source);
                 }
-                None => {
-                    let id = known(&wanted.filter);
-                    let entry = Entry {
-                        id: id.unwrap_or_else(|| free_id(&[], &wanted.filter)),
-                        wanted,
-                        sources: vec![source],
-                    };
-                    match id {
-                        Some(_) => entries.push(entry),
-                        None => fresh.push(entry),
-                    }
-                }
+                None => entries.push(Entry {
+                    id: subscription_id(&wanted.filter),
+                    wanted,
+                    sources: vec![source],
+                }),
             }
-        }
-        for mut entry in fresh {
-            entry.id = free_id(&entries, &entry.wanted.filter);
-            entries.push(entry);
         }
         Self { entries }
     }
@@ -105,38 +84,17 @@ impl Subscriptions {
     pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> + Clone {
         self.entries.iter().map(|entry| &entry.wanted.filter)
     }
-
-    /// Under which identifier messages for this source come.
-    pub(crate) fn id_of(&self, source: usize) -> Option<SubscriptionId> {
-        let found = self.entries.iter().find(|it| it.sources.contains(&source));
-        found.map(|entry| entry.id)
-    }
 }
 
-/// The smallest identifier under which nothing overlaps.
-fn free_id(entries: &[Entry], filter: &TopicFilter) -> SubscriptionId {
-    let taken = |id| {
-        entries
-            .iter()
-            .filter(|entry| entry.id == id)
-            .any(|entry| overlap(entry.wanted.filter.pattern(), filter.pattern()))
-    };
-    (1..=u32::MAX)
-        .map_while(SubscriptionId::new)
-        .find(|id| !taken(*id))
-        .expect("there are fewer filters than identifiers")
-}
-
-/// Whether some topic may match both. `$` topics are not looked at: too much caution costs one packet.
-fn overlap(a: &[u8], b: &[u8]) -> bool {
-    let (mut a, mut b) = (a.split(|&c| c == b'/'), b.split(|&c| c == b'/'));
-    loop {
-        match (a.next(), b.next()) {
-            (Some(b"#"), _) | (_, Some(b"#")) | (None, None) => return true,
-            (Some(x), Some(y)) if x == y || x == b"+" || y == b"+" => {}
-            _ => return false,
-        }
-    }
+/// Returns the Subscription Identifier of a filter.
+///
+/// The broker keeps identifiers with the messages that it queues. An identifier therefore depends
+/// only on its filter, and keeps its meaning when other routes change. Bit 27 separates it from
+/// the small identifiers that version 0.2 counted up.
+pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
+    let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
+    let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+    SubscriptionId::new(hash >> 5 | 1 << 27).expect("28 bits with one set are a valid identifier")
 }
 
 /// What the configuration says about every subscription.
@@ -207,9 +165,6 @@ impl Plan {
 
     /// Asks for everything, and gives up what the broker's session has from `former` times.
     pub(super) fn open(&mut self, former: &[TopicFilter]) {
-        let former = former.chunks(FILTERS_PER_PACKET);
-        self.backlog
-            .extend(former.map(|filters| Ask::Without(filters.to_vec())));
         let mut ask = Vec::new();
         for at in 0..self.served_by.len() {
             if self.served_by[at] != at {
@@ -220,7 +175,11 @@ impl Plan {
                 None => ask.push(at),
             }
         }
-        self.ask(ask);
+        self.ask(&ask);
+        // Unsubscribing last leaves no gap for the topics that an edited filter still matches.
+        let former = former.chunks(FILTERS_PER_PACKET);
+        self.backlog
+            .extend(former.map(|filters| Ask::Without(filters.to_vec())));
     }
 
     /// What the broker has said that it will not do.
@@ -248,16 +207,12 @@ impl Plan {
             .unwrap_or_default()
     }
 
-    fn ask(&mut self, mut entries: Vec<usize>) {
-        let all = &self.subscriptions.entries;
-        let with_ids = self.granted.subscription_ids;
-        if with_ids {
-            entries.sort_by_key(|at| all[*at].id);
-        }
-        let together = |a: &usize, b: &usize| !with_ids || all[*a].id == all[*b].id;
-        let packets = entries
-            .chunk_by(together)
-            .flat_map(|same| same.chunks(FILTERS_PER_PACKET));
+    fn ask(&mut self, entries: &[usize]) {
+        // A SUBSCRIBE has one identifier for all of its filters.
+        let packets = entries.chunks(match self.granted.subscription_ids {
+            true => 1,
+            false => FILTERS_PER_PACKET,
+        });
         self.backlog
             .extend(packets.map(|entries| Ask::For(entries.to_vec())));
     }
@@ -376,7 +331,7 @@ impl Plan {
             self.standings[*at] = Standing::Asked;
         }
         ask.retain(|at| self.impossible(*at).is_none());
-        self.ask(ask);
+        self.ask(&ask);
         if !without.is_empty() {
             self.backlog.push_back(Ask::Without(without));
         }
@@ -402,12 +357,12 @@ impl Plan {
     /// Asks again for what the broker refused.
     pub(super) fn ask_again(&mut self) {
         self.ask_again_at = None;
-        let refused = (0..self.standings.len())
+        let refused: Vec<_> = (0..self.standings.len())
             .filter(|at| self.served_by[*at] == *at)
             .filter(|at| matches!(self.standings[*at], Standing::Refused(_)))
             .filter(|at| self.impossible(*at).is_none())
             .collect();
-        self.ask(refused);
+        self.ask(&refused);
     }
 
     /// Whether a request waits for its answer.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::bridge::PendingDelivery;
 use crate::codec::{Publish, QoS, TopicFilter};
 use crate::router::Message;
 use crate::session::{Keeper, MessageCopy, Token};
@@ -23,6 +24,8 @@ pub(super) struct Record {
     rows: Option<BrokerRows>,
     /// Filters that our session at the broker may have.
     filters: Vec<TopicFilter>,
+    /// Filters that no route has any more, until the broker confirms that they are unsubscribed.
+    former: Vec<TopicFilter>,
     /// When the newest of them is kept.
     pub(super) filters_kept: Token,
     /// The content of messages of which only the identifier is kept.
@@ -31,9 +34,11 @@ pub(super) struct Record {
 
 /// A message toward the broker beside what is sent: who waits for its end, and what is kept of it.
 #[derive(Debug)]
-pub(super) struct Sent<O> {
-    /// Nobody waits for our own, and for those of an earlier run.
-    pub(super) owed: Option<O>,
+pub(super) struct Sent {
+    /// `None` for a reply, and for a message that was restored from the store.
+    pub(super) pending: Option<PendingDelivery>,
+    /// Without `pending`, the number of connections that this message may have ended.
+    pub(super) losses: u8,
     pub(super) expires_at: Option<Instant>,
     pub(super) kept: Option<Kept>,
 }
@@ -46,10 +51,10 @@ pub(super) struct Kept {
     whole: bool,
 }
 
-impl<O> Sent<O> {
+impl Sent {
     /// An earlier run knew what it was; here is only its identifier.
     pub(super) fn is_unknown(&self) -> bool {
-        self.owed.is_none() && self.kept.as_ref().is_some_and(|kept| !kept.whole)
+        self.pending.is_none() && self.kept.as_ref().is_some_and(|kept| !kept.whole)
     }
 }
 
@@ -83,6 +88,7 @@ impl Record {
             keeper: rows.as_ref().map(BrokerRows::keeper).unwrap_or_default(),
             rows,
             filters,
+            former: Vec::new(),
             filters_kept: Token::KEPT,
             nothing: Arc::new(Message::new(Publish::default(), Instant::now())),
         }
@@ -92,6 +98,11 @@ impl Record {
         &self.keeper
     }
 
+    /// Returns the filters that earlier connections subscribed to.
+    pub(super) fn filters(&self) -> &[TopicFilter] {
+        &self.filters
+    }
+
     /// Notes what is about to be subscribed, and gives the filters that the broker's session has from former times.
     pub(super) fn subscribe<'a>(
         &mut self,
@@ -99,7 +110,10 @@ impl Record {
         session_present: bool,
     ) -> Vec<TopicFilter> {
         let unwanted = |filter: &TopicFilter| !wanted.clone().any(|it| it == filter);
-        let former: Vec<_> = self.filters.extract_if(.., |it| unwanted(it)).collect();
+        self.former.retain(unwanted);
+        self.former
+            .extend(self.filters.extract_if(.., |filter| unwanted(filter)));
+        let former = self.former.clone();
         for filter in wanted {
             if !self.filters.contains(filter) {
                 self.filters.push(filter.clone());
@@ -117,7 +131,8 @@ impl Record {
     }
 
     /// The broker's session does not have the filter any more, unless it is asked for again.
-    pub(super) fn withdrawn(&self, filter: &TopicFilter) {
+    pub(super) fn withdrawn(&mut self, filter: &TopicFilter) {
+        self.former.retain(|former| former != filter);
         if let Some(rows) = &self.rows
             && !self.filters.contains(filter)
         {

@@ -7,49 +7,40 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
-use weida_bridge::{DeliveryClass, Fabric, RouteId};
+use weida_bridge::{DeliveryClass, Fabric, GatewayId, RouteId};
 
 use super::config::{Broker, BrokerSink, BrokerSource, ConnectorConfig};
-use super::ends::Ends;
 use super::link::Link;
+use super::memory::Memory;
 use super::metrics::BrokerMetrics;
 use super::plan::Subscriptions;
-use crate::bridge::{BrokerEnds, Exchanges};
+use crate::bridge::{Assignment, BrokerEnds};
 use crate::codec::ClientId;
 use crate::config::{ConfigError, Refused};
 
 /// What a link goes on with.
-pub(super) struct Fresh<E> {
+pub(super) struct Fresh {
     pub(super) broker: Arc<Broker>,
     pub(super) subscriptions: Arc<Subscriptions>,
-    pub(super) ends: E,
+    pub(super) ends: BrokerEnds,
 }
 
 /// What a running link is told. Each is taken up, in its order: a later one counts on what the earlier one brought.
-pub(super) struct Orders<E> {
-    line: Mutex<VecDeque<Fresh<E>>>,
+#[derive(Default)]
+pub(super) struct Orders {
+    line: Mutex<VecDeque<Fresh>>,
     told: Notify,
     /// Its routes go on elsewhere.
     left: AtomicBool,
 }
 
-impl<E> Default for Orders<E> {
-    fn default() -> Self {
-        Self {
-            line: Mutex::default(),
-            told: Notify::new(),
-            left: AtomicBool::new(false),
-        }
-    }
-}
-
-impl<E> Orders<E> {
-    pub(super) fn give(&self, fresh: Fresh<E>) {
+impl Orders {
+    pub(super) fn give(&self, fresh: Fresh) {
         self.line().push_back(fresh);
         self.told.notify_one();
     }
 
-    pub(super) fn take(&self) -> Option<Fresh<E>> {
+    pub(super) fn take(&self) -> Option<Fresh> {
         self.line().pop_front()
     }
 
@@ -63,7 +54,7 @@ impl<E> Orders<E> {
         self.left.load(Ordering::Acquire)
     }
 
-    fn line(&self) -> MutexGuard<'_, VecDeque<Fresh<E>>> {
+    fn line(&self) -> MutexGuard<'_, VecDeque<Fresh>> {
         self.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -71,32 +62,26 @@ impl<E> Orders<E> {
 /// A link that runs, as others know it.
 struct Open {
     broker: Box<str>,
-    client_id: ClientId,
+    /// `None` if it is the default.
+    client_id: Option<ClientId>,
     /// More than one share the routes by their number: which has which would change.
     is_alone: bool,
     keeps: bool,
-    now: Mutex<Now>,
-    exchanges: Exchanges,
+    /// The routes of the latest configuration.
+    routes: Mutex<HashSet<RouteId>>,
     metrics: Arc<BrokerMetrics>,
-    orders: Arc<Orders<BrokerEnds>>,
-}
-
-/// What a link has, or will have when it has taken up everything that it was told.
-struct Now {
-    routes: HashSet<RouteId>,
-    subscriptions: Arc<Subscriptions>,
+    orders: Arc<Orders>,
 }
 
 impl Open {
-    fn now(&self) -> MutexGuard<'_, Now> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+    fn routes(&self) -> MutexGuard<'_, HashSet<RouteId>> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Gives the brokers of a running connector another configuration.
 #[derive(Clone)]
 pub struct BrokerRenewer {
-    fabric: Arc<dyn Fabric>,
     links: Arc<[Open]>,
 }
 
@@ -104,14 +89,14 @@ pub struct BrokerRenewer {
 pub trait Unchanged {
     /// Everything that is said of the broker itself.
     fn broker(&self, name: &str) -> bool;
-    /// The route: its service and its deliveries go on.
+    /// The route, whose handles then remain valid.
     fn route(&self, id: &RouteId) -> bool;
 }
 
 /// A configuration that the brokers can go on with. Dropped, it changes nothing.
 pub struct BrokerRenewal {
     links: Arc<[Open]>,
-    fresh: Vec<(usize, Fresh<BrokerEnds>, HashSet<RouteId>)>,
+    fresh: Vec<(usize, Fresh, HashSet<RouteId>)>,
 }
 
 /// Whether a route needs more than QoS 0 at the broker.
@@ -123,29 +108,20 @@ pub(super) fn keeps(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
 }
 
 impl BrokerRenewer {
-    pub(super) fn new<D>(
-        fabric: &Arc<dyn Fabric>,
-        config: &ConnectorConfig,
-        links: &[Link<D, BrokerEnds>],
-    ) -> Self {
+    pub(super) fn new<D>(config: &ConnectorConfig, links: &[Link<D>]) -> Self {
         let open = links.iter().map(|link| {
             let broker = &link.memory.broker;
             Open {
                 broker: broker.name.clone(),
-                client_id: broker.client_id.clone(),
+                client_id: explicit_client_id(broker).cloned(),
                 is_alone: broker.connections == 1,
                 keeps: link.keeps,
-                now: Mutex::new(Now {
-                    routes: routes(config, &broker.name),
-                    subscriptions: Arc::clone(&link.memory.subscriptions),
-                }),
-                exchanges: link.memory.ends.exchanges().clone(),
+                routes: Mutex::new(routes(config, &broker.name)),
                 metrics: Arc::clone(&link.memory.metrics),
                 orders: Arc::clone(&link.orders),
             }
         });
         Self {
-            fabric: Arc::clone(fabric),
             links: open.collect(),
         }
     }
@@ -158,7 +134,7 @@ impl BrokerRenewer {
         }
     }
 
-    /// Checks a configuration, and takes services and deliveries of the routes that are others than before from `routes`.
+    /// Checks a configuration, and takes the handles of the routes that have changed from `routes`.
     ///
     /// # Errors
     ///
@@ -183,7 +159,7 @@ impl BrokerRenewer {
             };
             let open = &self.links[at];
             let ids = self::routes(config, &broker.name);
-            let same = unchanged.broker(&broker.name) && open.now().routes == ids;
+            let same = unchanged.broker(&broker.name) && *open.routes() == ids;
             if same && ids.iter().all(|id| unchanged.route(id)) {
                 continue;
             }
@@ -194,7 +170,7 @@ impl BrokerRenewer {
                 (sources.cloned().collect(), sinks.cloned().collect());
             let key = if broker.connections != 1 || !open.is_alone {
                 Some("changing a broker that has several `mqtt.connections`")
-            } else if broker.client_id != open.client_id {
+            } else if explicit_client_id(broker) != open.client_id.as_ref() {
                 Some("`mqtt.client_id`")
             } else if keeps(&sources, &sinks) && !open.keeps {
                 Some("adding the first route that needs a persistent session")
@@ -206,28 +182,26 @@ impl BrokerRenewer {
                 continue;
             }
             let broker = Arc::new(broker.clone());
-            let before = Arc::clone(&open.now().subscriptions);
-            let ends = BrokerEnds::new(
-                (&self.fabric, routes),
-                &broker,
-                &open.metrics,
+            let before = open.routes();
+            let unchanged = ids.intersection(&before).filter(|id| unchanged.route(id));
+            let assignment = Assignment {
                 sources,
                 sinks,
-                (&open.exchanges, &before),
-            );
+                other_sources: Vec::new(),
+                unchanged: unchanged.cloned().collect(),
+            };
+            let requests = (GatewayId(config.gateway_id), 0);
+            let ends = BrokerEnds::new(routes, &broker, &open.metrics, requests, assignment);
             match ends {
                 Ok((ends, subscriptions)) => {
                     let next = Fresh {
                         broker,
-                        subscriptions,
+                        subscriptions: Arc::new(subscriptions),
                         ends,
                     };
                     fresh.push((at, next, ids));
                 }
-                Err(unknown) => refused.push(Refused::Fabric {
-                    route: unknown.route.as_str().into(),
-                    source: unknown.source,
-                }),
+                Err(why) => refused.push(why),
             }
         }
         match refused.is_empty() {
@@ -238,6 +212,10 @@ impl BrokerRenewer {
             false => Err(ConfigError { refused }),
         }
     }
+}
+
+fn explicit_client_id(broker: &Broker) -> Option<&ClientId> {
+    (!broker.client_id_is_default).then_some(&broker.client_id)
 }
 
 fn fixed(broker: &str, what: &'static str) -> Refused {
@@ -260,10 +238,7 @@ impl BrokerRenewal {
     pub fn commit(self) {
         for (at, fresh, ids) in self.fresh {
             let open = &self.links[at];
-            *open.now() = Now {
-                routes: ids,
-                subscriptions: Arc::clone(&fresh.subscriptions),
-            };
+            *open.routes() = ids;
             open.orders.give(fresh);
         }
     }
@@ -285,9 +260,9 @@ impl fmt::Debug for BrokerRenewal {
     }
 }
 
-impl<E: Ends> super::memory::Memory<E> {
+impl Memory {
     /// Goes on with another configuration from the next connection on.
-    pub(super) fn renew(&mut self, fresh: Fresh<E>) {
+    pub(super) fn renew(&mut self, fresh: Fresh) {
         let Fresh {
             broker,
             subscriptions,

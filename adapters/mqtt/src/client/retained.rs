@@ -123,11 +123,9 @@ impl Retained {
         }
     }
 
-    /// Some messages did not cross, and nobody knows which.
-    pub(super) fn doubt(&mut self) {
-        for known in self.known.values_mut().flat_map(HashMap::values_mut) {
-            known.value = None;
-        }
+    /// Returns whether the broker may still be sending its retained set.
+    pub(super) fn is_receiving_set(&self) -> bool {
+        self.progress != Progress::Idle
     }
 
     /// When the broker is to be asked whether that was all.
@@ -272,15 +270,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn mqtt_13_12_what_did_not_cross_is_news() {
         let (mut retained, now) = (Retained::default(), Instant::now());
-        for doubt in [Retained::doubt, |it: &mut Retained| {
-            it.forget(&publish("a", "1", true))
-        }] {
-            retained.begin(now);
-            retained.is_known(&publish("a", "1", true), now);
-            doubt(&mut retained);
-            retained.begin(now);
-            assert!(!retained.is_known(&publish("a", "1", true), now));
-        }
+        retained.begin(now);
+        retained.is_known(&publish("a", "1", true), now);
+        retained.forget(&publish("a", "1", true));
+        retained.begin(now);
+        assert!(!retained.is_known(&publish("a", "1", true), now));
         retained.begin(now);
         let again = Publish {
             dup: true,

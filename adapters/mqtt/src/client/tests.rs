@@ -1,5 +1,6 @@
 //! The connector against a broker that does exactly what a test says, in memory and with the clock in the hand.
 
+mod delivery;
 mod loops;
 mod outages;
 mod peer;
@@ -20,11 +21,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, Fabric, MemoryFabric, MemoryStore, Pattern,
-    RetainPolicy, Route, RouteId, Store, Template, WEIDA,
+    AckOn, ConnectionState, DeliveryClass, Envelope, Fabric, MemoryFabric, MemoryStore,
+    RetainPolicy, Route, RouteId, SourceHandle, Store, Template, Topic, WEIDA,
 };
-use weida_core::Topic;
 
 use super::config::{Broker, BrokerAddr, BrokerSink, BrokerSource, ConnectorConfig};
 use super::connector::{link, restore};
@@ -76,61 +77,53 @@ fn broker() -> Broker {
     broker
 }
 
-fn route(id: &str, pattern: Pattern, ack_on: AckOn) -> Route {
-    let direction = pattern.direction();
-    let space = match direction {
-        Direction::Ingress => WEIDA,
-        Direction::Egress => MQTT,
+fn route(id: &str, qos: u8) -> Route {
+    let (delivery, ack_on) = match qos {
+        0 => (DeliveryClass::AtMostOnce, AckOn::Sent),
+        _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
-        delivery: match ack_on {
-            AckOn::Sent => DeliveryClass::AtMostOnce,
-            _ => DeliveryClass::AtLeastOnce,
-        },
+        delivery,
         ack_on,
-        topic: Template::parse("{topic}", &space).unwrap(),
-        labels: false,
         retain: RetainPolicy::AsPublished,
         max_message_bytes: 1 << 20,
-        timeout: None,
-        loss: Vec::new(),
+        ..Route::new(id.into(), Template::parse("{topic}", &MQTT).unwrap())
     }
 }
 
-/// A route that pushes what the broker has under `filter`.
 fn source(id: &str, filter: &str, qos: u8) -> BrokerSource {
-    let ack_on = if qos == 0 {
-        AckOn::Sent
-    } else {
-        AckOn::Receipt
-    };
     let filter = TopicFilter::parse(filter).unwrap();
     BrokerSource {
         qos,
-        ..BrokerSource::new(route(id, Pattern::Push, ack_on), "b", filter)
+        ..BrokerSource::new(route(id, qos), "b", filter)
     }
 }
 
-/// A route that publishes at the broker what weida peers push.
 fn sink(id: &str, qos: u8) -> BrokerSink {
-    let ack_on = if qos == 0 {
-        AckOn::Sent
-    } else {
-        AckOn::Receipt
-    };
     BrokerSink {
         qos,
-        ..BrokerSink::new(route(id, Pattern::Pull, ack_on), "b")
+        ..BrokerSink::new(route(id, qos), "b")
     }
 }
 
-fn envelope(route: &str, topic: &str, payload: &str) -> Envelope {
+/// Returns a message with a weida topic.
+fn envelope(topic: &str, payload: &str) -> Envelope {
     let payload = Bytes::copy_from_slice(payload.as_bytes());
-    let topic = Topic::new(topic.to_owned()).unwrap();
-    Envelope::new(RouteId::new(route), topic, payload, Instant::now())
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
+}
+
+const CONNECTED: Option<ConnectionState> = Some(ConnectionState::Connected);
+
+/// Pushes messages of one topic into a route. They are tagged 0, 1, 2 and so on.
+fn feed(fabric: &MemoryFabric, route: &str, payloads: &[&str]) -> SourceHandle {
+    let mut source = fabric.source(&route.into()).unwrap();
+    for (tag, payload) in (0..).zip(payloads) {
+        source.push(Some(tag), envelope("a", payload));
+    }
+    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    let mut acks = Vec::new();
+    while source.poll_acks(&mut cx, &mut acks).is_ready() {}
+    source
 }
 
 impl World {
@@ -179,8 +172,16 @@ impl World {
             streams: sender,
             dialled: Arc::clone(&dialled),
         };
-        let seam: Arc<dyn Fabric> = Arc::new(fabric.clone());
-        let link = link(&config, &config.brokers[0], 0, &seam, &metrics, wire).unwrap();
+        let session = (0, stored.as_ref());
+        let link = link(
+            &config,
+            &config.brokers[0],
+            session,
+            &fabric,
+            &metrics,
+            wire,
+        )
+        .unwrap();
         let mut links = [link];
         let stop = CancellationToken::new();
         let (mut tasks, mut writing) = (JoinSet::new(), JoinSet::new());
@@ -192,7 +193,7 @@ impl World {
                 writer.run(Bodies::default(), never).await.unwrap();
             });
         }
-        let renewer = BrokerRenewer::new(&seam, &config, &links);
+        let renewer = BrokerRenewer::new(&config, &links);
         let [link] = links;
         tasks.spawn(link.run(stop.clone()));
         Self {
@@ -204,6 +205,16 @@ impl World {
             stop,
             tasks,
             writing,
+        }
+    }
+
+    /// Returns why a route's end is not connected.
+    fn reason_of(&self, route: &str) -> String {
+        match self.fabric.state_of(route).unwrap() {
+            ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => {
+                reason.into()
+            }
+            ConnectionState::Connected => panic!("{route} is connected"),
         }
     }
 

@@ -123,6 +123,13 @@ pub(super) fn read_reason(
 ) -> Result<ReasonCode, Violation> {
     let code = reader.u8()?;
     ReasonCode::from_code(code)
-        .filter(|reason| reason.may_stand_in(packet, context.sender()))
+        .filter(|reason| {
+            // Mosquitto refuses a message above `message_size_limit` with this code.
+            let is_tolerated = *reason == ReasonCode::PacketTooLarge
+                && matches!(packet, PacketType::PubAck | PacketType::PubRec)
+                && context.sender() == super::Role::Server
+                && !reader.is_strict();
+            is_tolerated || reason.may_stand_in(packet, context.sender())
+        })
         .ok_or(Violation::AckCode { packet, code })
 }

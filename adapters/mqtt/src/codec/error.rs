@@ -237,15 +237,13 @@ pub enum Violation {
         /// Identifier to answer with; `None` at QoS 0.
         packet_id: Option<PacketId>,
     },
-    /// More User Properties, in number or bytes, than we take on a message.
-    #[error("{got} {unit} of user properties exceed the maximum of {max}")]
+    /// More bytes of User Properties than we take on a message.
+    #[error("{got} bytes of user properties exceed the maximum of {max}")]
     UserPropertyQuota {
         /// What it has.
         got: usize,
         /// What we take.
         max: usize,
-        /// `pairs` or `bytes`.
-        unit: &'static str,
         /// Identifier to answer with; `None` at QoS 0.
         packet_id: Option<PacketId>,
     },

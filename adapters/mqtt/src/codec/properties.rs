@@ -350,6 +350,17 @@ impl UserProperties {
         self.wire = wire.freeze();
     }
 
+    /// Collects pairs in linear time. The caller has checked that they are valid MQTT strings.
+    pub(crate) fn from_valid<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut wire = BytesMut::new();
+        for (name, value) in pairs {
+            Sink::u8(&mut wire, PropertyId::UserProperty.number());
+            wire.text(name.as_bytes());
+            wire.text(value.as_bytes());
+        }
+        Self::from_wire(wire.freeze())
+    }
+
     /// Reads one pair; the reader stands behind the property number.
     pub(super) fn read(&mut self, reader: &mut Reader) -> Result<(), Violation> {
         // The number was minimal, so it was one byte.

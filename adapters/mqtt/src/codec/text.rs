@@ -33,6 +33,11 @@ impl Utf8Bytes {
         Self::from_bytes(Bytes::copy_from_slice(text.as_bytes()), true)
     }
 
+    /// Returns whether [`for_others`](Self::for_others) accepts `text`, without copying it.
+    pub(crate) fn is_valid_for_others(text: &str) -> bool {
+        u16::try_from(text.len()).is_ok() && check(text.as_bytes(), true).is_ok()
+    }
+
     /// A constant of this program, such as a Reason String.
     ///
     /// # Panics

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::PathBuf;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, Pattern};
+use weida_bridge::AckOn;
 
 use super::{
     AuthMethod, Bind, ClientAuth, Config, EgressRoute, IngressRoute, ListenerConfig, QueueFull,
@@ -159,12 +159,6 @@ pub enum Refused {
         second: Box<str>,
         /// Which key.
         what: &'static str,
-    },
-    /// The route stands in the wrong list or asks for a pattern of the other direction.
-    #[error("route {route:?}: the pattern is not valid in this direction")]
-    WrongPattern {
-        /// The route.
-        route: Box<str>,
     },
     /// A level its destination cannot give. [mqtt 14 R2, gateway 8]
     #[error("route {route:?}: unsupported acknowledgement settings: {why}")]
@@ -513,31 +507,16 @@ fn range(at: &str, got: u64, min: u64, max: u64, refused: &mut Vec<Refused>) {
 impl IngressRoute {
     fn check(&self, refused: &mut Vec<Refused>) {
         let route = || Box::<str>::from(self.route.id.as_str());
-        let (pattern, ack_on) = (self.route.pattern, self.route.ack_on);
-        if self.route.direction != Direction::Ingress
-            || !matches!(pattern, Pattern::Publish | Pattern::Push | Pattern::Request)
-        {
-            refused.push(Refused::WrongPattern { route: route() });
-        }
         if self.filter.is_shared() {
             refused.push(Refused::SharedFilter { route: route() });
         }
-        let mut cannot = |why| {
+        if !self.route.is_request && self.route.ack_on == AckOn::Reply {
             refused.push(Refused::AckOn {
                 route: route(),
-                why,
-            })
-        };
-        if pattern == Pattern::Publish && ack_on != AckOn::Sent {
-            cannot("the publish pattern supports only ack_on = \"sent\"");
+                why: "ack_on = \"reply\" needs a request route",
+            });
         }
-        if pattern != Pattern::Request && ack_on == AckOn::Reply {
-            cannot("ack_on = \"reply\" needs a request route");
-        }
-        if self.route.delivery == DeliveryClass::AtLeastOnce && ack_on == AckOn::Sent {
-            cannot("at-least-once delivery needs ack_on = \"receipt\" or higher");
-        }
-        if pattern == Pattern::Request && self.route.timeout.is_none() {
+        if self.route.is_request && self.route.timeout.is_none() {
             refused.push(Refused::NoTimeout { route: route() });
         }
         let qos = format!("route.{}.from.qos", self.route.id);
@@ -548,13 +527,8 @@ impl IngressRoute {
 impl EgressRoute {
     fn check(&self, refused: &mut Vec<Refused>) {
         let route = || Box::<str>::from(self.route.id.as_str());
-        let (pattern, ack_on) = (self.route.pattern, self.route.ack_on);
-        if self.route.direction != Direction::Egress
-            || !matches!(pattern, Pattern::Subscribe | Pattern::Pull | Pattern::Reply)
-        {
-            refused.push(Refused::WrongPattern { route: route() });
-        }
-        if pattern != Pattern::Reply {
+        let ack_on = self.route.ack_on;
+        if !self.route.is_request {
             if matches!(ack_on, AckOn::Processed | AckOn::Reply) {
                 refused.push(Refused::AckOn {
                     route: route(),
@@ -572,12 +546,5 @@ impl EgressRoute {
         }
         let qos = format!("route.{}.to.qos", self.route.id);
         range(&qos, self.qos.into(), 0, 2, refused);
-        range(
-            &format!("route.{}.in_flight", self.route.id),
-            self.in_flight as u64,
-            1,
-            65_536,
-            refused,
-        );
     }
 }

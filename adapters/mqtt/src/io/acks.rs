@@ -80,15 +80,6 @@ pub(crate) struct Owed {
     pub(crate) kept: Token,
 }
 
-/// A publish whose connection ended before it was acknowledged.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Left {
-    pub(crate) serial: u64,
-    pub(crate) owed: Owed,
-    /// Answers that are still to come.
-    pub(crate) pending: u32,
-}
-
 impl AckLine {
     /// Takes a publish into the line; it waits for one [`settle`](Self::settle) at least.
     pub(crate) fn open(&mut self, packet_id: PacketId, qos: QoS) -> u64 {
@@ -133,21 +124,6 @@ impl AckLine {
         let entry = settled.then(|| self.entries.pop_front()).flatten()?;
         self.first += 1;
         Some(entry.owed)
-    }
-
-    /// The connection is gone: what was not acknowledged on it never will be under its serial. Answers that still come are
-    /// for whoever takes note of them here.
-    pub(crate) fn abandon(&mut self) -> Vec<Left> {
-        let serials = self.first..;
-        self.first += self.entries.len() as u64;
-        let entries = self.entries.drain(..).zip(serials);
-        entries
-            .map(|(entry, serial)| Left {
-                serial,
-                owed: entry.owed,
-                pending: entry.pending,
-            })
-            .collect()
     }
 
     /// What is left of the line, settled or not.

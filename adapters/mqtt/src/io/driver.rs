@@ -15,6 +15,7 @@ mod recall;
 mod renew;
 mod room;
 mod send;
+mod stall;
 mod subscribe;
 mod tally;
 mod undecided;
@@ -45,6 +46,7 @@ use crate::state::{Connection, Event};
 pub(crate) use end::End;
 use held::Held;
 use room::Waiting;
+use stall::Progress;
 use tally::Tally;
 pub(crate) use undecided::Undecided;
 
@@ -110,6 +112,7 @@ pub(crate) struct Driver<I: Intakes> {
     unanswered_since: Option<Instant>,
     /// Since when bytes wait for a socket that takes none.
     stalled_since: Option<Instant>,
+    progress: Progress,
     /// A queue this client fills is nearly full: let its reader run.
     tight: bool,
     /// A bit for each cause of a refused publish that is in the log already.
@@ -182,6 +185,7 @@ impl<I: Intakes> Driver<I> {
             heard_out: false,
             unanswered_since: None,
             stalled_since: None,
+            progress: Progress::default(),
             tight: false,
             share,
             told: 0,
@@ -256,10 +260,13 @@ impl<I: Intakes> Driver<I> {
             let paused = self.is_paused();
             let whole = journal.whole();
             let read = self.poll_input(cx)?;
-            while let Poll::Ready((serial, verdict)) = self.intake.poll_settled(cx) {
-                self.acks.line.settle(serial, verdict);
-            }
+            let acks = &mut self.acks.line;
+            let settle = |serial, verdict| acks.settle(serial, verdict);
+            self.intake.poll_settled(cx, self.now, settle);
             self.poll_room(cx);
+            if !self.held.finished.is_empty() {
+                self.progress.unacknowledged_since = None;
+            }
             self.held.settle();
             self.acknowledge()?;
             self.keep_promises(cx)?;
@@ -499,9 +506,7 @@ impl<I: Intakes> Driver<I> {
 
     fn check_time(&mut self) -> Result<(), End> {
         let now = self.now;
-        if self.intake.give_up_at().is_some_and(|at| at <= now) {
-            self.intake.give_up_waiting(now);
-        }
+        self.check_progress()?;
         self.pace.tick(now);
         if self
             .stalled_since
@@ -544,6 +549,7 @@ impl<I: Intakes> Driver<I> {
             .map(|since| since + self.host.config.write_stall);
         let others = [
             stall,
+            self.progress_deadline(),
             self.unanswered_since.map(|since| since + UNANSWERED),
             self.intake.give_up_at(),
             self.waiting.front().map(|waiting| waiting.until),

@@ -257,7 +257,6 @@ pub(crate) fn terms(config: &ListenerConfig, limits: &Limits) -> Terms {
         idle_max: config.idle_max,
         max_topic_bytes: config.max_topic_bytes,
         max_topic_levels: config.max_levels,
-        max_user_properties: limits.max_meta_entries,
         max_user_property_bytes: limits.max_meta_bytes,
         max_inflight_out: config.max_inflight_out.unwrap_or(64),
         max_inflight_out_v311: config.max_inflight_out.unwrap_or(20),

@@ -5,7 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Context;
 
 use tokio::time::Instant;
 
@@ -29,8 +29,6 @@ pub(crate) trait Intakes: Send + Sync + 'static {
 pub(crate) struct Offered {
     /// Took it, or keep it until there is room.
     pub(crate) taken: u32,
-    /// Had no room for QoS 0.
-    pub(crate) dropped: u32,
     /// Refused it for what it is.
     pub(crate) refused: u32,
     /// Why the first of these did.
@@ -40,14 +38,13 @@ pub(crate) struct Offered {
 impl Offered {
     /// Routes that matched, and so answers that follow a publish with a serial.
     pub(crate) fn answers(self) -> u32 {
-        self.taken + self.dropped + self.refused
+        self.taken + self.refused
     }
 
     /// The result of a publish that no answer will follow and no local subscriber took: a route did, or none did and why.
     pub(crate) fn result(self) -> PublishResult {
         match self {
             Self { taken: 1.., .. } => PublishResult::Ok,
-            Self { dropped: 1.., .. } => PublishResult::Dropped,
             Self { refused: 1.., .. } => PublishResult::Refused,
             _ => PublishResult::NoSubscriber,
         }
@@ -56,8 +53,8 @@ impl Offered {
 
 /// Where the publishes of one connection go besides local subscribers.
 pub(crate) trait Intake: Send + 'static {
-    /// Looks at a publish before anybody gets it: takes reserved names off, or refuses it.
-    fn admit(&mut self, publish: &mut Publish) -> Result<(), RefusedPublish>;
+    /// Removes the user properties that a client may not set.
+    fn admit(&mut self, publish: &mut Publish);
 
     /// A publish below `$`, which only open requests may take.
     fn admit_reply(&mut self, publish: &Publish) -> Verdict;
@@ -66,10 +63,21 @@ pub(crate) trait Intake: Send + 'static {
     /// has no serial and no answers.
     fn offer(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> Offered;
 
-    /// The next answer. `Pending` also when nothing is awaited.
-    fn poll_settled(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Verdict)>;
+    /// Has every matching route dead-letter a publish that exceeds the listener's limit. Returns
+    /// the number of those routes; each reports a verdict for `serial`.
+    fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32;
 
-    /// When [`give_up_waiting`](Self::give_up_waiting) is due: QoS 0 waits in front of a full route.
+    /// Hands offered publishes to their routes and reports the verdicts that are ready. `cx` is
+    /// woken when there is more to do.
+    fn poll_settled(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        settled: impl FnMut(u64, Verdict),
+    );
+
+    /// Returns when [`poll_settled`](Self::poll_settled) has to drop QoS 0 messages that wait for
+    /// a full route.
     fn give_up_at(&self) -> Option<Instant>;
 
     /// Whether the source should not be read: as much QoS 0 waits as may. Ends when a route takes
@@ -79,11 +87,10 @@ pub(crate) trait Intake: Send + 'static {
     /// Bytes that wait in front of full routes.
     fn parked_bytes(&self) -> usize;
 
-    /// The time of [`give_up_at`](Self::give_up_at) has come: QoS 0 that waits too long is dropped
-    /// and counted.
-    fn give_up_waiting(&mut self, now: Instant);
+    /// Like [`poll_settled`](Self::poll_settled), for a connection that has ended.
+    fn flush(&mut self, settled: impl FnMut(u64, Verdict));
 
-    /// Drops what waits in front of full routes, and counts it. Nothing of it was acknowledged.
+    /// Drops what waits in front of full routes. Nothing of it was acknowledged.
     fn abandon(&mut self);
 
     /// How many publishes are on their way through routes.

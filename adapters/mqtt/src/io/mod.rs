@@ -23,7 +23,7 @@ mod websocket;
 mod will;
 mod write;
 
-pub(crate) use acks::{AckLine, Left, Owed, RefusedPublish, Verdict};
+pub(crate) use acks::{RefusedPublish, Verdict};
 pub(crate) use close::close;
 pub use door::Inherited;
 pub(crate) use door::prepare;

@@ -29,6 +29,7 @@ impl<I: Intakes> Executor for Site<I> {
         let host = self.now();
         let mut intake = host.intakes.open(owner);
         publish(&host, owner, &mut intake, will, Instant::now());
+        intake.flush(|_, _| {});
         if !intake.is_idle() {
             // One message per session, so these tasks need no bound of their own.
             let abort = host.finisher.abort.clone();
@@ -56,7 +57,7 @@ pub(super) fn publish<I: Intakes>(
     let allowed = access.may_will(&will.topic)
         && !will.topic.is_reserved()
         && (!will.retain || access.may_retain(&will.topic));
-    if !allowed || intake.admit(&mut will).is_err() {
+    if !allowed {
         host.metrics
             .refused(Op::Publish, Cause::NotAuthorized)
             .add(1);
@@ -64,6 +65,7 @@ pub(super) fn publish<I: Intakes>(
         info!(principal = %key.principal, topic = ?Claim(will.topic.as_str()), "will message refused");
         return published(PublishResult::Refused);
     }
+    intake.admit(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !host.config.routes_only;
     let publisher = Some(owner.publisher());

@@ -4,9 +4,11 @@
 //! a lock that a subscriber holds, and no message passes a channel: copies go straight into the
 //! queues of the sessions. [mqtt 2]
 
+mod demand;
 mod message;
 mod replay;
 mod retained;
+mod settlement;
 mod shared;
 mod table;
 mod trie;
@@ -16,13 +18,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 
-pub(crate) use message::{Message, Settlement, Stored, Tally, Ticket, seconds_left};
+pub(crate) use demand::{Demand, SinkWaker};
+pub(crate) use message::{Message, Stored, seconds_left};
 pub(crate) use replay::Replays;
 pub(crate) use retained::{NoPlace, Retained, RetainedQuota};
+pub(crate) use settlement::{
+    Placement, Placements, Recipient, Settlement, Status, Ticket, Tracker,
+};
 use shared::{Handed, Shares};
 pub(crate) use shared::{Memberships, ShareGroup, ShareTerms, give_back};
 use table::Table;
-use trie::Trie;
+pub(crate) use trie::Trie;
 
 use crate::codec::{QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter};
 use crate::session::{Enqueued, MessageCopy, Room, Session, Token, Wakes};
@@ -49,6 +55,7 @@ pub(crate) struct Router {
     changing: Mutex<()>,
     shares: Shares,
     retained: Retained,
+    demand: Demand,
 }
 
 /// What a publish needs beside its message.
@@ -56,8 +63,8 @@ pub(crate) struct Router {
 pub(crate) struct Publication<'a> {
     /// Number of the session that published, for No Local; `None` for a route or an answer, which everybody gets.
     pub(crate) origin: Option<u64>,
-    /// Gets a ticket for each QoS 1 copy; `None` when nobody waits for them.
-    pub(crate) settlement: Option<&'a Arc<Settlement>>,
+    /// Set if the message comes from a route.
+    pub(crate) tracker: Option<&'a Tracker<'a>>,
     /// Told the number of each session that has a copy. Then no copy waits for a member of a shared subscription, because
     /// nobody could be told which one it will be.
     pub(crate) receivers: Option<&'a mut Vec<u64>>,
@@ -93,7 +100,19 @@ impl Router {
             changing: Mutex::default(),
             shares: Shares::new(shares),
             retained,
+            demand: Demand::default(),
         }
+    }
+
+    /// Returns the list of route sinks that wait for a subscriber or for room.
+    pub(crate) fn demand(&self) -> &Demand {
+        &self.demand
+    }
+
+    /// Returns whether any subscription can match a topic that starts with `prefix`, which is
+    /// empty or ends with `/`.
+    pub(crate) fn has_subscribers_below(&self, prefix: &[u8]) -> bool {
+        self.trie.load().matches_below(prefix) || self.shares.trie().matches_below(prefix)
     }
 
     /// What new subscribers are sent first.
@@ -114,7 +133,9 @@ impl Router {
     ) -> Result<bool, Full> {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
-            return self.shares.join(filter, subscription, max_members);
+            let joined = self.shares.join(filter, subscription, max_members);
+            self.demand.notify();
+            return joined;
         }
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut trie = Trie::clone(&self.trie.load());
@@ -125,6 +146,7 @@ impl Router {
             return Err(Full);
         }
         self.trie.store(Arc::new(trie));
+        self.demand.notify();
         Ok(old.is_none())
     }
 
@@ -148,6 +170,7 @@ impl Router {
         for filter in shared {
             self.shares.leave(filter, session);
         }
+        self.demand.notify();
     }
 
     /// Gives shared subscriptions what an earlier run of the process kept for them, and takes that out of `lines`.
@@ -279,7 +302,7 @@ impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
                 // Members share our workers: they get their turn before more comes in.
                 self.delivered.tight = true;
             }
-            Handed::Dropped => {
+            Handed::Dropped | Handed::TooLarge => {
                 self.delivered.matched += 1;
                 self.delivered.dropped += 1;
             }
@@ -319,23 +342,19 @@ impl<M: FnOnce() -> Arc<Message>> Fan<'_, M> {
             return;
         }
         let qos = message.publish().qos.min(granted);
-        let ticket = match (self.publication.settlement, qos) {
-            (Some(settlement), QoS::AtLeastOnce | QoS::ExactlyOnce) => Some(settlement.ticket()),
-            _ => None,
-        };
         let retain = message.publish().retain && as_published;
         let copy = MessageCopy {
             retain,
             subscription_ids,
-            ticket,
             ..MessageCopy::new(message, qos)
         };
         self.delivered.matched += 1;
-        let (enqueued, kept) = session.enqueue(
-            copy,
-            self.publication.room,
-            self.publication.wakes.as_deref_mut(),
-        );
+        let wakes = self.publication.wakes.as_deref_mut();
+        let (enqueued, kept) = match self.publication.tracker {
+            Some(tracker) if tracker.skips(session.number()) => return,
+            Some(tracker) => session.enqueue_routed(copy, tracker, wakes),
+            None => session.enqueue(copy, self.publication.room, wakes),
+        };
         self.delivered.kept = self.delivered.kept.max(kept);
         if matches!(enqueued, Enqueued::Dropped | Enqueued::EndSession) {
             self.delivered.dropped += 1;

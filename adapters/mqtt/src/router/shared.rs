@@ -185,6 +185,12 @@ impl Memberships {
         starved
     }
 
+    /// Stops routes from waiting for those groups that have no responsive member.
+    pub(crate) fn release_routes(&self) {
+        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        groups.iter().for_each(|group| group.release_routes());
+    }
+
     fn add(&self, group: Arc<ShareGroup>) {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         groups.push(group);

@@ -203,35 +203,29 @@ fn mqtt_8_1_the_total_of_filters_is_bounded() {
     assert_eq!(publish(&router, "y", QoS::AtMostOnce, None).matched, 0);
 }
 
-#[tokio::test]
-async fn a_settlement_waits_for_every_qos1_copy() {
+#[test]
+fn route_waits_only_for_qos_1_copies() {
     let router = router();
     let (a, b) = (session("a"), session("b"));
     subscribe(&router, &a, "x", QoS::AtLeastOnce, None);
     subscribe(&router, &b, "x", QoS::AtMostOnce, None);
-    let settlement = Settlement::new();
-    let make = || test_message("x");
+    let waker = Arc::default();
+    let tracker = Tracker::new(&waker, true, true);
     let publication = Publication {
-        settlement: Some(&settlement),
+        tracker: Some(&tracker),
         ..Publication::default()
     };
-    let delivered = router.publish(b"x", publication, make);
-    assert_eq!(delivered.matched, 2);
+    router.publish(b"x", publication, || test_message("x"));
+    let (placements, settlement) = tracker.finish();
+    assert_eq!((placements.confirming, placements.sent), (1, 1));
+    let settlement = settlement.unwrap();
+    assert!(settlement.status().is_awaited());
     let mut copies = VecDeque::new();
-    a.outbound().pull(
-        Pull {
-            bytes: 1 << 20,
-            window: 1,
-        },
-        &mut copies,
-    );
+    let pull = Pull {
+        bytes: 1 << 20,
+        window: 1,
+    };
+    a.outbound().pull(pull, &mut copies);
     copies.pop_front().unwrap().ticket.unwrap().acked();
-    assert_eq!(
-        settlement.finished().await,
-        Tally {
-            acked: 1,
-            refused: 0,
-            lost: 0,
-        }
-    );
+    assert!(settlement.status().any_acked() && !settlement.status().is_open());
 }

@@ -127,10 +127,11 @@ impl<S: Clone> Trie<S> {
     /// `$` topics are not selected by a leading wildcard. [MQTT-4.7.2-1]
     pub(crate) fn visit<'a>(&'a self, topic: &[u8], mut hit: impl FnMut(&'a Table<u64, S>)) {
         let dollar = topic.first() == Some(&b'$');
-        // One entry per branch still to walk: the node and where its level begins in the topic;
-        // `None` = the topic is used up.
-        let mut stack: Vec<(&Node<S>, Option<usize>)> = vec![(&self.root, Some(0))];
-        while let Some((node, at)) = stack.pop() {
+        // A node, and where its level begins in the topic (`None` if the topic is used up). The
+        // stack allocates only where both a literal level and `+` match.
+        let mut current: Option<(&Node<S>, Option<usize>)> = Some((&self.root, Some(0)));
+        let mut stack = Vec::new();
+        while let Some((node, at)) = current.take().or_else(|| stack.pop()) {
             let wildcards = !(dollar && at == Some(0));
             if wildcards && !node.rest.is_empty() {
                 hit(&node.rest);
@@ -146,15 +147,30 @@ impl<S: Clone> Trie<S> {
                 Some(slash) => (&tail[..slash], Some(at + slash + 1)),
                 None => (tail, None),
             };
-            if let Some(plus) = node.plus.as_deref()
-                && wildcards
-            {
-                stack.push((plus, next));
-            }
-            if let Some(child) = node.children.get(&self.hasher, level) {
-                stack.push((child, next));
-            }
+            let plus = node.plus.as_deref().filter(|_| wildcards);
+            let child = node.children.get(&self.hasher, level).map(Arc::as_ref);
+            current = child.or(plus).map(|node| (node, next));
+            stack.extend(child.and(plus).map(|node| (node, next)));
         }
+    }
+
+    /// Returns whether any filter can match a topic that starts with `prefix`, which is empty or
+    /// ends with `/`.
+    pub(crate) fn matches_below(&self, prefix: &[u8]) -> bool {
+        let mut nodes = vec![&*self.root];
+        for level in prefix.split_inclusive(|byte| *byte == b'/') {
+            if nodes.iter().any(|node| !node.rest.is_empty()) {
+                return true;
+            }
+            let level = &level[..level.len() - 1];
+            let steps = nodes
+                .iter()
+                .flat_map(|node| [node.children.get(&self.hasher, level), node.plus.as_ref()]);
+            nodes = steps.flatten().map(Arc::as_ref).collect();
+        }
+        nodes
+            .iter()
+            .any(|node| !node.rest.is_empty() || node.plus.is_some() || !node.children.is_empty())
     }
 }
 
@@ -220,6 +236,24 @@ mod tests {
         trie.insert(b"$SYS/#", 3, "sys");
         assert_eq!(hits(&trie, "$SYS/x"), [(3, "sys")]);
         assert_eq!(hits(&trie, "a/x"), [(1, "all"), (2, "plus")]);
+    }
+
+    #[test]
+    fn matches_below_finds_filters_that_overlap_a_prefix() {
+        for (filter, expected) in [
+            ("#", true),
+            ("cmd/#", true),
+            ("+/site/7", true),
+            ("cmd/site/+/x", true),
+            ("cmd/site", false),
+            ("cmd/other/#", false),
+        ] {
+            let mut trie = Trie::default();
+            assert!(!trie.matches_below(b""));
+            trie.insert(filter.as_bytes(), 1, "");
+            assert!(trie.matches_below(b""));
+            assert_eq!(trie.matches_below(b"cmd/site/"), expected, "{filter}");
+        }
     }
 
     #[test]

@@ -48,6 +48,11 @@ impl MessageCopy {
         }
     }
 
+    /// Stops a route from waiting for this copy. See [`Ticket::into_overdue`].
+    pub(crate) fn mark_overdue(&mut self) {
+        self.ticket = self.ticket.take().and_then(Ticket::into_overdue);
+    }
+
     /// Where it is kept.
     pub(crate) fn key(&self) -> Option<CopyKey> {
         self.lane.map(|lane| (lane, self.seq))

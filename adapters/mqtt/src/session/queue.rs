@@ -6,6 +6,7 @@
 mod away;
 mod backlog;
 mod room;
+mod routed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -60,6 +61,15 @@ pub(super) struct Pushed {
     pub(super) urgent: bool,
 }
 
+impl Pushed {
+    const DROPPED: Self = Self {
+        enqueued: Enqueued::Dropped,
+        kept: Token::KEPT,
+        wake: false,
+        urgent: false,
+    };
+}
+
 /// What the driver may take at once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pull {
@@ -103,6 +113,12 @@ pub(crate) struct Outbound {
     client: Client,
     /// The session ends: nothing is taken in any more.
     over: bool,
+    /// The client has stopped acknowledging or reading.
+    stalled: bool,
+    /// A routed copy was turned back, and its route waits for room.
+    route_waits: bool,
+    /// The queue may hold copies beyond its limits that no longer delay their route.
+    may_be_overfull: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,36 +157,33 @@ impl Outbound {
             urged: false,
             client: Client::Here,
             over: false,
+            stalled: false,
+            route_waits: false,
+            may_be_overfull: false,
         }
     }
 
     /// Takes a copy in, or applies the policy. With a `room` the publisher can wait.
-    pub(super) fn push(&mut self, mut copy: MessageCopy, room: Option<&Room>) -> Pushed {
-        let dropped = Pushed {
-            enqueued: Enqueued::Dropped,
-            kept: Token::KEPT,
-            wake: false,
-            urgent: false,
-        };
+    pub(super) fn push(&mut self, copy: MessageCopy, room: Option<&Room>) -> Pushed {
         match self.client {
-            _ if self.over => return dropped,
+            _ if self.over => return Pushed::DROPPED,
             Client::Here => {}
             Client::Away => {
-                // Whoever waits for acknowledgements waits for those who can give them.
-                if let Some(ticket) = copy.ticket.take() {
-                    ticket.unasked();
-                }
                 if copy.qos == QoS::AtMostOnce && !self.limits.qos0_offline {
                     self.metrics.qos0_away.add(1);
-                    return dropped;
+                    return Pushed::DROPPED;
                 }
             }
-            Client::Gone => return dropped,
+            Client::Gone => return Pushed::DROPPED,
         }
         let (enqueued, kept) = match copy.qos {
             QoS::AtMostOnce => (self.push_qos0(copy), Token::KEPT),
             QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_kept(copy, room),
         };
+        self.pushed(enqueued, kept)
+    }
+
+    fn pushed(&mut self, enqueued: Enqueued, kept: Token) -> Pushed {
         if self.client != Client::Here || self.held >= self.reported.0 + REPORT_EVERY {
             self.report();
         }
@@ -196,9 +209,12 @@ impl Outbound {
             return Err(copy);
         };
         copy.body = body;
+        if self.stalled {
+            copy.mark_overdue();
+        }
         let kept = if qos0 {
             if let Some(ticket) = copy.ticket.take() {
-                ticket.unasked();
+                ticket.sent();
             }
             self.keeper.let_go(&mut copy);
             self.qos0_bytes += copy.message.cost();

@@ -241,6 +241,7 @@ impl Sessions {
         ends_at: Option<Instant>,
         will: Option<(Instant, DueWill)>,
     ) {
+        session.set_persistent(true);
         let key = session.table_key.clone();
         let will = will.map(|(at, will)| (at, will.waiting()));
         let away = Away { ends_at, will };
@@ -331,6 +332,8 @@ impl Sessions {
     /// The session goes on, and its client is away.
     fn go_on_without(&self, key: &TableKey, attached: &Attachment, away: Away, expiry_secs: u32) {
         let (session, now) = (attached.session(), Instant::now());
+        session.set_persistent(true);
+        session.stall();
         let mut next = away.next();
         let mut shard = self.shard(key);
         let outbound = session.outbound();

@@ -92,6 +92,7 @@ impl Claim {
     pub(crate) fn begin(&mut self, estate: Estate) -> Token {
         let session = self.attached.session();
         let _whole = session.journal().whole();
+        session.set_persistent(estate.expiry_secs > 0);
         let will = session.keeper().will(estate.will.as_deref());
         let life = self.attached.life(estate.expiry_secs, None);
         let lives = session.keeper().lives(&life);

@@ -26,7 +26,7 @@ const CONNACK_WITHIN: Duration = Duration::from_secs(10);
 /// What we hold a server to, beside what our CONNECT says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientTerms {
-    /// Largest packet taken, fixed header included; CONNECT announces it to a 5.0 server.
+    /// Largest packet taken, fixed header included.
     pub max_packet_bytes: NonZeroU32,
     /// In flight toward a server, below its own Receive Maximum. 3.1.1 servers cannot say, and get this.
     pub max_inflight: u16,
@@ -71,7 +71,7 @@ pub enum ServerEvent {
     Refused(Box<Connack>),
     /// A message with its topic in place. QoS 1 and 2: [`ClientConnection::acknowledge`] once its fate is known.
     Publish(Publish),
-    /// A message above our Maximum Packet Size, which 3.1.1 cannot be told. Its payload is thrown away as it comes; it is
+    /// A message above [`ClientTerms::max_packet_bytes`]. Its payload is thrown away as it comes; it is
     /// acknowledged like any other, or the server would send it again for ever.
     TooLarge {
         /// The message with an empty payload.

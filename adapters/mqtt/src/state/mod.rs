@@ -24,5 +24,5 @@ pub use self::connection::{Admission, Connection, Event, SendError, Sent};
 pub use self::heartbeat::{Beat, Heartbeat};
 pub use self::inflight::{Admitted, InboundQuota, OutboundWindow, Release, WindowFull};
 pub use self::keepalive::{KeepAlive, ZeroKeepAlive};
-pub use self::outbox::{Next, Outbox, Settled, request_id};
+pub use self::outbox::{Next, Outbox, Resend, Settled, Unfinished, request_id};
 pub use self::terms::{Peer, Terms};

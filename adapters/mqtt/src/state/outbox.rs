@@ -34,6 +34,8 @@ pub fn request_id(nth: u32) -> PacketId {
 ///
 /// Nothing is sent twice on one connection. [MQTT5 4.4]
 ///
+/// Between two connections, [`interrupt`](Self::interrupt) can remove a message or hold it back.
+///
 /// # Limits
 ///
 /// At most the server's Receive Maximum is on the wire, and at most 65 279 messages are held; a server that never answers
@@ -50,6 +52,10 @@ pub struct Outbox<T> {
     /// Entries that this connection sent and that are not finished.
     on_wire: usize,
     window: usize,
+    /// Held entries before `next` that are to be sent now.
+    unheld: VecDeque<u64>,
+    /// The newest entry that the server has finished on this connection.
+    last_finished: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -57,6 +63,8 @@ struct Entry<T> {
     publish: Publish,
     stage: Stage,
     item: T,
+    /// Whether `next` passes over it.
+    is_held: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +84,30 @@ pub enum Next {
     Publish(Publish),
     /// The release of a message that the server has already.
     Release(PacketId),
+}
+
+/// A message that was unfinished when its connection ended.
+#[derive(Debug)]
+pub struct Unfinished<'a, T> {
+    /// Its sequence number.
+    pub seq: u64,
+    /// Whether that connection sent it.
+    pub is_on_wire: bool,
+    /// Whether the server may hold its identifier until PUBREL.
+    pub is_open_qos2: bool,
+    /// The caller's data.
+    pub item: &'a mut T,
+}
+
+/// What the next connection does with an [`Unfinished`] message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resend {
+    /// It sends it, unless it is already held.
+    Unchanged,
+    /// It sends it only after [`Outbox::unhold`].
+    Hold,
+    /// The message is removed.
+    Never,
 }
 
 /// What an acknowledgement did.
@@ -98,6 +130,8 @@ impl<T> Default for Outbox<T> {
             next: 0,
             on_wire: 0,
             window: 0,
+            unheld: VecDeque::new(),
+            last_finished: None,
         }
     }
 }
@@ -108,6 +142,8 @@ impl<T> Outbox<T> {
         self.window = usize::from(window.clamp(1, MESSAGE_IDS));
         self.next = 0;
         self.on_wire = 0;
+        self.unheld.clear();
+        self.last_finished = None;
         if session_present {
             return;
         }
@@ -142,17 +178,119 @@ impl<T> Outbox<T> {
                 false => Stage::Sent,
             },
             item,
+            is_held: false,
         }));
         self.born = seq.saturating_add(1);
         true
     }
 
-    /// Whether the connection may take one more message in: what is on the wire and what waits for it fit its window.
+    /// Returns whether [`room`](Self::room) is not zero.
     #[must_use]
     pub fn has_room(&self) -> bool {
+        self.room() > 0
+    }
+
+    /// Returns how many more messages fit into the window.
+    #[must_use]
+    pub fn room(&self) -> usize {
         let waiting = self.entries.len().saturating_sub(self.next);
-        self.on_wire.saturating_add(waiting) < self.window
-            && self.entries.len() < usize::from(MESSAGE_IDS)
+        let used = self
+            .on_wire
+            .saturating_add(waiting)
+            .saturating_add(self.unheld.len());
+        let free_ids = usize::from(MESSAGE_IDS).saturating_sub(self.entries.len());
+        self.window.saturating_sub(used).min(free_ids)
+    }
+
+    /// Decides, after a connection has ended, what happens to each unfinished message. Returns
+    /// those that are removed.
+    pub fn interrupt(&mut self, mut decide: impl FnMut(Unfinished<'_, T>) -> Resend) -> Vec<T> {
+        let mut removed = Vec::new();
+        for ((at, seq), slot) in (self.first..).enumerate().zip(&mut self.entries) {
+            let Some(entry) = slot else { continue };
+            let is_on_wire = at < self.next && !entry.is_held;
+            entry.is_held &= !self.unheld.contains(&seq);
+            let message = Unfinished {
+                seq,
+                is_on_wire,
+                is_open_qos2: entry.publish.qos == QoS::ExactlyOnce
+                    && entry.stage != Stage::Waiting,
+                item: &mut entry.item,
+            };
+            match decide(message) {
+                Resend::Unchanged => {}
+                Resend::Hold => entry.is_held = true,
+                Resend::Never => removed.extend(slot.take().map(|entry| entry.item)),
+            }
+        }
+        self.unheld.clear();
+        (self.next, self.on_wire) = (0, 0);
+        self.shorten();
+        removed
+    }
+
+    /// Lets a held message continue under its old identifier.
+    pub fn unhold(&mut self, seq: u64) -> Option<&mut T> {
+        self.unhold_entry(seq).map(|entry| &mut entry.item)
+    }
+
+    /// Ends the exchange of a held message with PUBREL, without sending the message again.
+    pub fn release(&mut self, seq: u64) {
+        if let Some(entry) = self.unhold_entry(seq) {
+            entry.stage = Stage::Released;
+        }
+    }
+
+    fn unhold_entry(&mut self, seq: u64) -> Option<&mut Entry<T>> {
+        let at = self.index_of(seq)?;
+        let entry = self.entries.get_mut(at)?.as_mut()?;
+        match at < self.next {
+            true => self.unheld.push_back(seq),
+            false => entry.is_held = false,
+        }
+        Some(entry)
+    }
+
+    fn index_of(&self, seq: u64) -> Option<usize> {
+        usize::try_from(seq.checked_sub(self.first)?).ok()
+    }
+
+    /// Returns the position of the entry to send next.
+    fn cursor(&mut self) -> usize {
+        let is_passed = |slot: &Option<Entry<T>>| slot.as_ref().is_none_or(|entry| entry.is_held);
+        while self.entries.get(self.next).is_some_and(is_passed) {
+            self.next = self.next.saturating_add(1);
+        }
+        let unheld = self.unheld.front().and_then(|seq| self.index_of(*seq));
+        unheld.unwrap_or(self.next)
+    }
+
+    /// Moves past the entry at the cursor, and returns its position.
+    fn advance(&mut self) -> usize {
+        let at = self.cursor();
+        if self.unheld.pop_front().is_none() && at < self.entries.len() {
+            self.next = at.saturating_add(1);
+        }
+        at
+    }
+
+    /// Returns whether the server has finished a message and not an earlier one.
+    #[must_use]
+    pub fn has_skipped(&self) -> bool {
+        let before = self.last_finished.and_then(|seq| self.index_of(seq));
+        let entries = self.entries.iter().take(before.unwrap_or_default());
+        entries.flatten().any(|entry| !entry.is_held)
+    }
+
+    /// Removes matching messages that no connection has sent.
+    pub fn discard_unsent(&mut self, unwanted: impl Fn(&T) -> bool) -> Vec<T> {
+        let unwanted =
+            |entry: &mut Entry<T>| entry.stage == Stage::Waiting && unwanted(&entry.item);
+        let unsent = self.entries.iter_mut().skip(self.next);
+        let removed = unsent.filter_map(|slot| slot.take_if(unwanted));
+        let removed = removed.map(|entry| entry.item).collect();
+        self.shorten();
+        removed
     }
 
     /// The sequence number that the next message gets.
@@ -168,9 +306,9 @@ impl<T> Outbox<T> {
         entries.filter_map(|(seq, entry)| entry.as_mut().map(|entry| (seq, &mut entry.item)))
     }
 
-    /// Takes out what must not go again; before [`resume`](Self::resume).
+    /// Takes out held messages and what must not go again; before [`resume`](Self::resume).
     pub fn discard(&mut self, unwanted: impl Fn(&T) -> bool) -> Vec<T> {
-        let unwanted = |entry: &mut Entry<T>| unwanted(&entry.item);
+        let unwanted = |entry: &mut Entry<T>| entry.is_held || unwanted(&entry.item);
         let taken = self.entries.iter_mut();
         taken
             .filter_map(|entry| entry.take_if(unwanted))
@@ -185,6 +323,7 @@ impl<T> Outbox<T> {
             publish,
             stage: Stage::Waiting,
             item,
+            is_held: false,
         }));
     }
 
@@ -194,9 +333,9 @@ impl<T> Outbox<T> {
         if self.on_wire >= self.window {
             return None;
         }
-        self.pass_finished();
-        let packet_id = self.id_at(self.next);
-        let entry = self.entries.get(self.next)?.as_ref()?;
+        let at = self.cursor();
+        let packet_id = self.id_at(at);
+        let entry = self.entries.get(at)?.as_ref()?;
         if entry.stage == Stage::Released {
             return Some(Next::Release(packet_id));
         }
@@ -204,12 +343,6 @@ impl<T> Outbox<T> {
         publish.packet_id = Some(packet_id);
         publish.dup = entry.stage == Stage::Sent;
         Some(Next::Publish(publish))
-    }
-
-    fn pass_finished(&mut self) {
-        while let Some(None) = self.entries.get(self.next) {
-            self.next = self.next.saturating_add(1);
-        }
     }
 
     /// Whether the identifier of what [`due`](Self::due) gave was never used by this outbox: an earlier process may have
@@ -223,26 +356,27 @@ impl<T> Outbox<T> {
     /// Who waits for what [`due`](Self::due) gives next.
     #[must_use]
     pub fn next_item(&mut self) -> Option<&T> {
-        self.pass_finished();
-        let entry = self.entries.get(self.next)?.as_ref()?;
+        let at = self.cursor();
+        let entry = self.entries.get(at)?.as_ref()?;
         Some(&entry.item)
     }
 
     /// What [`due`](Self::due) gave is on its way: gives who waits for it.
     pub fn sent(&mut self) -> Option<&mut T> {
-        let entry = self.entries.get_mut(self.next)?.as_mut()?;
+        let at = self.advance();
+        let entry = self.entries.get_mut(at)?.as_mut()?;
+        entry.is_held = false;
         if entry.stage == Stage::Waiting {
             entry.stage = Stage::Sent;
         }
         self.on_wire = self.on_wire.saturating_add(1);
-        self.next = self.next.saturating_add(1);
         Some(&mut entry.item)
     }
 
     /// What [`due`](Self::due) gave cannot be sent on this connection: it comes back.
     pub fn take_next(&mut self) -> Option<T> {
-        let entry = self.entries.get_mut(self.next)?.take()?;
-        self.next = self.next.saturating_add(1);
+        let at = self.advance();
+        let entry = self.entries.get_mut(at)?.take()?;
         self.shorten();
         Some(entry.item)
     }
@@ -295,16 +429,19 @@ impl<T> Outbox<T> {
         self.on_wire
     }
 
-    /// Unfinished messages, sent or not.
+    /// Unfinished messages, sent or not, except those that are held.
     #[must_use]
     pub fn unfinished(&self) -> usize {
-        self.entries.iter().flatten().count()
+        let entries = self.entries.iter().flatten();
+        let active = entries.filter(|entry| !entry.is_held).count();
+        active.saturating_add(self.unheld.len())
     }
 
     /// Takes everything out, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + '_ {
         self.next = 0;
         self.on_wire = 0;
+        self.unheld.clear();
         self.entries.drain(..).flatten().map(|entry| entry.item)
     }
 
@@ -320,8 +457,12 @@ impl<T> Outbox<T> {
         let Some(slot) = self.entries.get_mut(at) else {
             return Settled::Unknown;
         };
-        match slot.take_if(|entry| waits(entry)) {
+        match slot.take_if(|entry| !entry.is_held && waits(entry)) {
             Some(entry) => {
+                let seq = self
+                    .first
+                    .saturating_add(u64::try_from(at).unwrap_or_default());
+                self.last_finished = self.last_finished.max(Some(seq));
                 self.on_wire = self.on_wire.saturating_sub(1);
                 self.shorten();
                 Settled::Finished(entry.item, reason)

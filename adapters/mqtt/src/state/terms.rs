@@ -41,9 +41,7 @@ pub struct Terms {
     pub max_topic_bytes: usize,
     /// Topic levels. Default 32, at most [`MAX_LEVELS`](crate::codec::MAX_LEVELS).
     pub max_topic_levels: usize,
-    /// User Properties of a message. Default 32.
-    pub max_user_properties: usize,
-    /// Their bytes. Default 8 KiB.
+    /// Bytes of the User Properties of a message. Default 256 KiB.
     pub max_user_property_bytes: usize,
     /// In flight toward a 5.0 client, below its own Receive Maximum. Default 64.
     pub max_inflight_out: u16,
@@ -72,8 +70,7 @@ impl Default for Terms {
             idle_max: Duration::from_secs(3600),
             max_topic_bytes: 1024,
             max_topic_levels: 32,
-            max_user_properties: 32,
-            max_user_property_bytes: 8192,
+            max_user_property_bytes: 256 << 10,
             max_inflight_out: 64,
             max_inflight_out_v311: 20,
             strict_utf8: true,
@@ -133,16 +130,6 @@ impl Terms {
             return Err(Violation::UserPropertyQuota {
                 got,
                 max,
-                unit: "bytes",
-                packet_id,
-            });
-        }
-        let (got, max) = (properties.pairs(), self.max_user_properties);
-        if got > max {
-            return Err(Violation::UserPropertyQuota {
-                got,
-                max,
-                unit: "pairs",
                 packet_id,
             });
         }

@@ -62,6 +62,28 @@ impl StoredBrokers {
         self.left.len()
     }
 
+    fn sessions<'a>(&'a self, broker: &'a str) -> impl Iterator<Item = &'a StoredSession> {
+        let sessions = self.left.iter();
+        sessions.filter(move |session| session.row.principal.strip_prefix(ROLE) == Some(broker))
+    }
+
+    /// Returns the client IDs of the stored sessions with a broker.
+    pub(crate) fn client_ids<'a>(&'a self, broker: &'a str) -> impl Iterator<Item = &'a str> {
+        self.sessions(broker).map(|session| &*session.row.client_id)
+    }
+
+    /// Returns whether a stored session has subscribed to `filter`.
+    pub(crate) fn has_filter(&self, broker: &str, client_id: &str, filter: &TopicFilter) -> bool {
+        self.sessions(broker)
+            .filter(|session| session.row.client_id == client_id)
+            .any(|session| {
+                session
+                    .filters
+                    .iter()
+                    .any(|row| row.filter == filter.as_str())
+            })
+    }
+
     /// Where the session with this ClientID is kept, and what it had.
     pub(crate) fn session(
         &mut self,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{advance, pause, resume};
 use weida_bridge::store::{Batch, KeyRange};
-use weida_bridge::{AckOn, MemoryFabric, Outcome, Pattern, Store};
+use weida_bridge::{AckOn, MemoryFabric, Outcome, Store};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, ListenerConfig, SessionExpiry, WillOnShutdown};
 use weida_mqtt::store::keys::Table;
@@ -348,25 +348,16 @@ async fn reconciled_4_a_delivery_is_stored_when_the_rows_of_durable_sessions_are
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = kept();
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Stored)];
+    config.egress = vec![egress("out", AckOn::Stored)];
     let world = World::on_with(config, &disk, fabric).await;
-    let push = async |payload: &'static [u8]| {
-        let settled = probe.push(envelope("out", "cmd", payload)).await.unwrap();
-        settled.await
-    };
+    let push = |payload: &[u8]| probe.push(envelope("cmd", payload));
     let mut fleeting = world.client("fleeting").await;
     fleeting.subscribe("cmd", QOS1).await;
-    let fanned = push(b"0").await;
-    assert!(
-        matches!(
-            fanned,
-            Outcome::Fanned {
-                copies: 1,
-                dropped: 0
-            }
-        ),
-        "{fanned:?}"
-    );
+    let outcome = push(b"0");
+    let got = fleeting.message().await;
+    fleeting.acknowledge(&got).await;
+    assert_eq!(outcome.await, Outcome::Receipt);
+    drop(fleeting);
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("cmd", QOS1).await;
     drop(reader);

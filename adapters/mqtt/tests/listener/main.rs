@@ -9,6 +9,7 @@ mod common;
 
 mod blocked;
 mod connect;
+mod delivery;
 mod durable;
 mod exactly_once;
 mod exchange;

@@ -247,15 +247,17 @@ async fn mqtt_18_46_a_topic_of_65_k_slashes_is_refused() {
     client.ping().await;
 }
 
-/// 33 user properties: 0x97 for that message. [mqtt 3.3]
+/// User properties are limited by `max_meta_bytes`, not by their number.
 #[tokio::test]
 async fn user_properties_beyond_the_bound_cost_the_message() {
     use weida_mqtt::codec::QoS;
-    let world = World::local().await;
+    let mut config = crate::common::config();
+    config.limits.max_meta_bytes = 700;
+    let world = World::start(config, weida_bridge::MemoryFabric::new()).await;
     let mut client = world.client("c").await;
     for (count, code) in [
-        (32, ReasonCode::NoMatchingSubscribers),
-        (33, ReasonCode::QuotaExceeded),
+        (100, ReasonCode::NoMatchingSubscribers),
+        (101, ReasonCode::QuotaExceeded),
     ] {
         let mut publish = crate::common::client::message("x", b"", QoS::AtLeastOnce);
         let pairs = vec![("k", "v"); count];

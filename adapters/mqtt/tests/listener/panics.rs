@@ -1,51 +1,28 @@
 //! A fault of ours in one connection's task costs that connection and leaves nothing behind. [gateway 14]
 
-use std::future::{Ready, ready};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use tower_service::Service;
-use weida_bridge::{
-    Deliveries, Envelope, Fabric, FabricError, Ledger, MemoryFabric, Outcome, RouteId, RouteService,
-};
+use weida_bridge::{Fabric, FabricError, RouteId, SinkHandle, SourceHandle, TurnedAway};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::metrics::Closed;
 
-use crate::common::{World, config, eventually, push};
+use crate::common::{World, allow, config, eventually};
 
-/// The fabric of a test, except that one route's service panics when it is called.
+/// A fabric that panics in the task of a client whose publish is refused.
 #[derive(Debug)]
-struct Faulty(MemoryFabric);
-
-#[derive(Clone, Debug)]
-struct Panics;
-
-impl Service<Envelope> for Panics {
-    type Response = Outcome;
-    type Error = FabricError;
-    type Future = Ready<Result<Outcome, FabricError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), FabricError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, envelope: Envelope) -> Self::Future {
-        assert_ne!(&envelope.payload[..], b"panic", "wanted by the test");
-        ready(Ok(Outcome::Receipt))
-    }
-}
+struct Faulty;
 
 impl Fabric for Faulty {
-    fn ingress(&self, _: &RouteId) -> Result<RouteService, FabricError> {
-        Ok(RouteService::new(Panics))
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, FabricError> {
+        Err(FabricError::UnknownRoute)
     }
 
-    fn deliveries(&self, route: &RouteId) -> Result<Deliveries, FabricError> {
-        self.0.deliveries(route)
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, FabricError> {
+        Err(FabricError::UnknownRoute)
     }
 
-    fn ledger(&self, route: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        self.0.ledger(route)
+    fn turned_away(&self, _: &TurnedAway) {
+        panic!("wanted by the test");
     }
 }
 
@@ -53,10 +30,8 @@ impl Fabric for Faulty {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panicking_session_leaves_no_filter_behind() {
     let mut config = config();
-    config.ingress = vec![push("faulty", "faulty/#")];
-    let fabric = MemoryFabric::new();
-    let _probe = fabric.add_ingress("faulty", Outcome::Receipt);
-    let world = World::over(config, Arc::new(Faulty(fabric))).await;
+    config.grants = vec![allow("anonymous", &["left/#"], &["#"])];
+    let world = World::over(config, Arc::new(Faulty)).await;
     let mut other = world.client("other").await;
     let mut victim = world.client("victim").await;
     victim.subscribe("left/#", QoS::AtLeastOnce).await;
@@ -64,10 +39,6 @@ async fn a_panicking_session_leaves_no_filter_behind() {
         other.publish_acked("left/here", b"x").await,
         ReasonCode::Success,
         "somebody holds the filter"
-    );
-    assert_eq!(
-        other.publish_acked("faulty/x", b"fine").await,
-        ReasonCode::Success
     );
     victim.publish("faulty/x", b"panic", QoS::AtLeastOnce).await;
     eventually("the session is gone", || world.metrics.sessions.get() == 1).await;

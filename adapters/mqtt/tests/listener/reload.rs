@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use weida_bridge::{MemoryFabric, Outcome, Pattern};
+use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::RenewalError;
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Bind, Config, ListenerConfig};
@@ -32,14 +32,14 @@ async fn gateway_7_4_routes_change_under_connected_clients() {
     let mut client = world.client("c").await;
     old.hold();
     let held = client.publish("old/1", b"x", QoS::AtLeastOnce).await;
-    assert_eq!(old.next().await.topic.as_str(), "old.1");
+    assert_eq!(old.next().await.topic.as_str(), "old/1");
 
     let next = MemoryFabric::new();
     let new = next.add_ingress("new", Outcome::Receipt);
     let again = next.add_ingress("stays", Outcome::Receipt);
     let down = next.add_egress("down", 4);
     config.ingress = vec![push("stays", "stays/#"), push("new", "new/#")];
-    config.egress = vec![egress("down", Pattern::Pull, weida_bridge::AckOn::Sent)];
+    config.egress = vec![egress("down", weida_bridge::AckOn::Sent)];
     renew(&world, &config, &next).await;
 
     old.release_all();
@@ -55,7 +55,7 @@ async fn gateway_7_4_routes_change_under_connected_clients() {
     assert_eq!((new.seen(), again.seen()), (1, 1));
     // A route toward clients that is new is served too.
     client.subscribe("to/#", QoS::AtMostOnce).await;
-    let settled = down.push(envelope("down", "to.me", b"hi")).await;
+    let settled = down.push(envelope("to.me", b"hi"));
     assert_eq!(client.message().await.topic.as_str(), "to/me");
     drop(settled);
     assert_eq!(world.stop().await.cut_connections, 0);

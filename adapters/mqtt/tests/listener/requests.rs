@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Pattern, Refusal, Reply};
+use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
 
 use crate::common::client::{message, user_properties};
-use crate::common::{Client, Options, World, allow, config, egress, envelope, eventually, ingress};
+use crate::common::{
+    Client, Options, World, allow, config, egress, envelope, eventually, requests,
+};
 
 fn request(topic: &str, back: &str) -> Publish {
     let mut publish = message(topic, b"question", QoS::AtLeastOnce);
@@ -28,7 +30,7 @@ async fn an_mqtt_requester_gets_the_weida_answer() {
     };
     let probe = fabric.add_ingress("ask", Outcome::Reply(Box::new(answer)));
     let mut config = config();
-    config.ingress = vec![ingress("ask", "ask/#", Pattern::Request, AckOn::Reply)];
+    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     client.subscribe("back/c", QoS::AtLeastOnce).await;
@@ -51,7 +53,7 @@ async fn an_mqtt_requester_gets_the_weida_answer() {
         got.properties.message.correlation_data.as_deref(),
         Some(&b"c-1"[..])
     );
-    assert_eq!(probe.next().await.topic.as_str(), "ask.life");
+    assert_eq!(probe.next().await.topic.as_str(), "ask/life");
 }
 
 /// A request that names no place for its answer is told what it lacks, not only that a name is wrong. [mqtt 11.4]
@@ -60,7 +62,7 @@ async fn mqtt_11_4_a_request_without_a_response_topic_says_so() {
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("ask", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![ingress("ask", "ask/#", Pattern::Request, AckOn::Reply)];
+    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     client
@@ -83,7 +85,7 @@ async fn a_failed_request_is_answered_with_its_word() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
-    config.ingress = vec![ingress("ask", "ask/#", Pattern::Request, AckOn::Sent)];
+    config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     let mut watch = world.client("watch").await;
@@ -117,15 +119,14 @@ async fn a_failed_request_is_answered_with_its_word() {
     }
 }
 
-/// No Response Topic, one the client may not publish to, too many open: refused.
+/// No Response Topic, or one the client may not publish to: refused.
 #[tokio::test]
 async fn a_request_must_be_answerable_by_its_sender() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
     config.grants = vec![allow("anonymous", &["ask/#", "back/#"], &["#"])];
-    config.ingress = vec![ingress("ask", "ask/#", Pattern::Request, AckOn::Sent)];
-    config.ingress[0].max_pending_replies = 1;
+    config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     probe.hold();
@@ -137,8 +138,6 @@ async fn a_request_must_be_answerable_by_its_sender() {
     );
     client.publish_with(request("ask/x", "secret/door")).await;
     assert_eq!(client.puback().await.1, ReasonCode::NotAuthorized);
-    client.publish_with(request("ask/x", "back/c")).await;
-    assert_eq!(client.puback().await.1, ReasonCode::QuotaExceeded);
     probe.release_all();
     eventually("only one was asked", || probe.seen() == 1).await;
 }
@@ -149,16 +148,13 @@ async fn a_weida_requester_gets_the_mqtt_answer() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("rpc", 4);
     let mut config = config();
-    config.egress = vec![egress("rpc", Pattern::Reply, AckOn::Reply)];
+    config.egress = vec![egress("rpc", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let mut responder = world.client("device").await;
     let mut stranger = world.client("stranger").await;
     responder.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    let settled = probe
-        .request(envelope("rpc", "rpc.7", b"state?"), deadline)
-        .await
-        .unwrap();
+    let settled = probe.request(envelope("rpc.7", b"state?"), deadline);
     let asked = responder.message().await;
     responder.acknowledge(&asked).await;
     let back = asked.properties.message.response_topic.clone().unwrap();
@@ -195,23 +191,17 @@ async fn a_weida_requester_never_hangs() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("rpc", 4);
     let mut config = config();
-    config.egress = vec![egress("rpc", Pattern::Reply, AckOn::Reply)];
+    config.egress = vec![egress("rpc", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let started = Instant::now();
     let deadline = started + Duration::from_secs(5);
-    let settled = probe
-        .request(envelope("rpc", "rpc.7", b""), deadline)
-        .await
-        .unwrap();
+    let settled = probe.request(envelope("rpc.7", b""), deadline);
     assert_eq!(settled.await, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(started.elapsed() < Duration::from_secs(1));
     let mut mute = world.client("mute").await;
     mute.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
-    let settled = probe
-        .request(envelope("rpc", "rpc.7", b""), deadline)
-        .await
-        .unwrap();
+    let settled = probe.request(envelope("rpc.7", b""), deadline);
     assert_eq!(settled.await, Outcome::Indeterminate);
 }
 
@@ -221,7 +211,7 @@ async fn mqtt_11_4_who_gets_no_copy_is_not_waited_for() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("rpc", 4);
     let mut config = config();
-    config.egress = vec![egress("rpc", Pattern::Reply, AckOn::Reply)];
+    config.egress = vec![egress("rpc", AckOn::Reply)];
     let listener = &mut config.listeners[0];
     listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(3600));
     listener.anonymous_sessions = true;
@@ -231,8 +221,8 @@ async fn mqtt_11_4_who_gets_no_copy_is_not_waited_for() {
     drop(device);
     eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
     let deadline = Instant::now() + Duration::from_secs(3600);
-    let settled = probe.request(envelope("rpc", "rpc.7", b""), deadline).await;
-    let heard = timeout(Duration::from_secs(10), settled.unwrap()).await;
+    let settled = probe.request(envelope("rpc.7", b""), deadline);
+    let heard = timeout(Duration::from_secs(10), settled).await;
     assert_eq!(heard, Ok(Outcome::Dropped(DropCause::NoSubscriber)));
 }
 
@@ -243,16 +233,16 @@ async fn mqtt_n9_v4_has_no_request_and_no_reply() {
     let ask = fabric.add_ingress("ask", Outcome::Reply(Box::default()));
     let rpc = fabric.add_egress("rpc", 4);
     let mut config = config();
-    config.ingress = vec![ingress("ask", "ask/#", Pattern::Request, AckOn::Reply)];
-    config.egress = vec![egress("rpc", Pattern::Reply, AckOn::Reply)];
+    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
+    config.egress = vec![egress("rpc", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let mut old = world.client_v4("old").await;
     old.subscribe("rpc/#", QoS::AtMostOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
-    let asked = rpc.request(envelope("rpc", "rpc.7", b"?"), deadline).await;
+    let asked = rpc.request(envelope("rpc.7", b"?"), deadline);
     let question = old.message().await;
     assert_eq!(question.properties.message.response_topic, None);
-    assert_eq!(asked.unwrap().await, Outcome::Indeterminate);
+    assert_eq!(asked.await, Outcome::Indeterminate);
     old.publish("ask/x", b"?", QoS::AtLeastOnce).await;
     assert_eq!(old.closed().await, None);
     assert_eq!(ask.seen(), 0);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use weida_bridge::{AckOn, MemoryFabric, Outcome, Pattern, RetainPolicy};
+use weida_bridge::{AckOn, MemoryFabric, Outcome, RetainPolicy};
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, SubscriptionId,
 };
@@ -278,8 +278,7 @@ async fn mqtt_11_3_the_retain_flag_crosses_as_the_route_says() {
     assert_eq!(marked.next().await.meta.get("mqtt.retain"), None);
     assert_eq!(stripped.next().await.meta.get("mqtt.retain"), None);
     assert_eq!(left_out.next().await.payload, Bytes::from_static(b"2"));
-    let ledger = weida_bridge::Fabric::ledger(&fabric, &"left-out".into()).unwrap();
-    assert_eq!(ledger.snapshot().filtered, 1);
+    assert_eq!(fabric.counters("left-out").filtered, 1);
 }
 
 /// From weida a message is retained when it says so, or when the route does; the marks of one are never properties.
@@ -296,7 +295,7 @@ async fn mqtt_6_weida_input_is_retained_when_marked() {
     let mut probes = Vec::new();
     for (id, policy, all) in routes {
         probes.push((id, fabric.add_egress(id, 16)));
-        let mut route = egress(id, Pattern::Pull, AckOn::Receipt);
+        let mut route = egress(id, AckOn::Receipt);
         route.route.retain = policy;
         route.retain = all;
         config.egress.push(route);
@@ -306,11 +305,11 @@ async fn mqtt_6_weida_input_is_retained_when_marked() {
         let mut outcomes = Vec::new();
         for mark in [true, false] {
             let topic = format!("{id}.{mark}");
-            let mut envelope = envelope(id, &topic, b"1");
+            let mut envelope = envelope(&topic, b"1");
             if mark {
                 envelope.meta.push("mqtt.retain", "1").unwrap();
             }
-            outcomes.push(probe.push(envelope).await.unwrap().await);
+            outcomes.push(probe.push(envelope).await);
         }
         let nobody = Outcome::Dropped(weida_bridge::DropCause::NoSubscriber);
         let expected = match *id {

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_bridge::{
-    AckOn, DeliveryClass, DropCause, Fabric, FabricErrorKind, MemoryFabric, Outcome, Pattern,
-    Principal, Refusal, Template, WEIDA,
-};
+use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Principal, Refusal, Template};
 use weida_mqtt::MQTT;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode};
 use weida_mqtt::metrics::{Cause, Closed, Op, PublishResult};
@@ -14,7 +11,6 @@ use weida_mqtt::metrics::{Cause, Closed, Op, PublishResult};
 use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, Options, World, allow, config, egress, envelope, eventually, ingress, later, push,
-    route,
 };
 
 const QUIET: Duration = Duration::from_millis(100);
@@ -35,7 +31,7 @@ async fn puback_waits_for_the_receipt() {
     let got = probe.next().await;
     assert_eq!(
         (got.topic.as_str(), &got.payload[..]),
-        ("plant.7.temp", &b"21.5"[..])
+        ("plant/7/temp", &b"21.5"[..])
     );
     sensor.silent_for(QUIET).await;
     probe.release_all();
@@ -81,7 +77,7 @@ async fn br_18_indeterminate_is_never_acknowledged() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe
         .then(Outcome::Indeterminate)
-        .then_fail(FabricErrorKind::Away);
+        .then(Outcome::Unavailable);
     let mut config = config();
     config.ingress = vec![push("in", "#")];
     let world = World::start(config, fabric).await;
@@ -125,19 +121,6 @@ async fn br_18_unanswered_publishes_do_not_keep_the_window_for_ever() {
         client.disconnect(ReasonCode::Success).await;
         client.closed().await;
     }
-}
-
-/// At most once: a repeat of what may have arrived would be the worse answer, so an unknown end is acknowledged.
-#[tokio::test]
-async fn mqtt_11_1_an_unknown_end_is_not_repeated_at_most_once() {
-    let fabric = MemoryFabric::new();
-    let _probe = fabric.add_ingress("in", Outcome::Indeterminate);
-    let mut config = config();
-    config.ingress = vec![push("in", "#")];
-    config.ingress[0].route.delivery = DeliveryClass::AtMostOnce;
-    let world = World::start(config, fabric).await;
-    let mut client = world.client("c").await;
-    assert_eq!(client.publish_acked("x", b"").await, ReasonCode::Success);
 }
 
 /// A client that was not read for a while was not silent: its pings wait in the socket, and are read before it is judged.
@@ -313,7 +296,7 @@ async fn br_10_qos0_into_a_full_route_leaves_pings_alone() {
 async fn qos0_into_a_full_route_waits_a_second_then_drops() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let ledger = fabric.ledger(&"in".into()).unwrap();
+    let routes = fabric.clone();
     let mut config = config();
     config.listeners[0].qos0_block = Duration::from_millis(300);
     config.ingress = vec![push("in", "#")];
@@ -341,22 +324,11 @@ async fn qos0_into_a_full_route_waits_a_second_then_drops() {
         again.elapsed() < Duration::from_millis(200),
         "no second wait while it stays full"
     );
-    eventually("the one that waited on is given up too", || {
-        ledger.snapshot().dropped.of(DropCause::QueueFull) == 72
-    })
-    .await;
-    let counted = |result| world.metrics.published_in(QoS::AtMostOnce, result).get();
-    assert_eq!(counted(PublishResult::NoSubscriber), 0, "a route matched");
-    let (waited, dropped) = (counted(PublishResult::Ok), counted(PublishResult::Dropped));
-    assert_eq!(waited + dropped, 72);
-    assert!(
-        (65..=66).contains(&waited),
-        "64 at once, then one at a time: {waited}"
-    );
-    let row = ledger.snapshot();
-    assert_eq!((row.received, row.difference()), (72, 0));
-    assert_eq!(world.metrics.refused(Op::Publish, Cause::Limit).get(), 72);
+    let dropped = routes.counters("in").dropped.of(DropCause::QueueFull);
+    assert_eq!(dropped, 71, "one message keeps the client's turn");
+    assert_eq!(world.metrics.refused(Op::Publish, Cause::Limit).get(), 71);
     probe.resume();
+    assert!(probe.next().await.payload.is_empty());
     client.publish("x", b"later", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"later");
 }
@@ -366,15 +338,14 @@ async fn qos0_into_a_full_route_waits_a_second_then_drops() {
 async fn a_qos0_publish_has_one_result() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let ledger = fabric.ledger(&"in".into()).unwrap();
+    let _asked = fabric.add_ingress("ask", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "in/#")];
-    let world = World::start(config, fabric).await;
+    config.ingress = vec![push("in", "in/#"), ingress("ask", "ask", AckOn::Reply)];
+    let world = World::start(config, fabric.clone()).await;
     let mut client = world.client("c").await;
     client.publish("in/x", b"taken", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"taken");
-    let long = format!("in/{}", "n".repeat(300));
-    client.publish(&long, b"12345", QoS::AtMostOnce).await;
+    client.publish("ask", b"12345", QoS::AtMostOnce).await;
     client.publish("nobody", b"", QoS::AtMostOnce).await;
     client.ping().await;
     let counted = |result| world.metrics.published_in(QoS::AtMostOnce, result).get();
@@ -388,9 +359,42 @@ async fn a_qos0_publish_has_one_result() {
         ]
     );
     // It matched the route, so it is a message of the route, and its end is counted there.
-    let row = ledger.snapshot();
+    let row = fabric.counters("ask");
     assert_eq!((row.received, row.received_bytes), (1, 5));
-    assert_eq!(row.dropped.of(DropCause::NameTooLong), 1);
+    assert_eq!(row.dropped.of(DropCause::BadName), 1);
+}
+
+#[tokio::test]
+async fn message_above_the_listener_limit_is_dead_lettered_by_its_route() {
+    let fabric = MemoryFabric::new();
+    fabric.keep_letters();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let mut config = config();
+    config.listeners[0].max_message_bytes = 2048;
+    config.ingress = vec![push("in", "in/#")];
+    let world = World::start(config, fabric.clone()).await;
+    let code = world
+        .client("v5")
+        .await
+        .publish_acked("in/x", &[5; 2049])
+        .await;
+    assert_eq!(code, ReasonCode::QuotaExceeded);
+    // Closing the connection would make a 3.1.1 client send it again.
+    let code = world
+        .client_v4("v4")
+        .await
+        .publish_acked("in/x", &[4; 2049])
+        .await;
+    assert_eq!(code, ReasonCode::Success);
+    let letters = fabric.buried();
+    let letters = letters
+        .iter()
+        .map(|(letter, cause)| (letter.payload[0], *cause));
+    assert_eq!(
+        letters.collect::<Vec<_>>(),
+        [(5, DropCause::TooLarge), (4, DropCause::TooLarge)]
+    );
+    assert_eq!(probe.seen(), 0);
 }
 
 /// What a route took over is seen through although its client left. [gateway rule 2]
@@ -417,18 +421,18 @@ async fn route_calls_outlive_their_client() {
 }
 
 /// Clients that leave their messages in front of a full route and go do not fill our memory: what finds no place was not
-/// acknowledged, and is counted. QoS 0 waits for nobody longer than ever. [gateway 10]
+/// acknowledged. QoS 0 waits for nobody longer than ever. [gateway 10]
 #[tokio::test]
 async fn mqtt_8_1_what_clients_leave_in_front_of_a_full_route_is_bounded() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let ledger = fabric.ledger(&"in".into()).unwrap();
+    let routes = fabric.clone();
     let mut config = config();
     config.limits.max_finishing_bytes = 1 << 20;
     config.ingress = vec![push("in", "#")];
     let world = World::start(config, fabric).await;
     probe.stall();
-    let dropped = || ledger.snapshot().dropped.of(DropCause::QueueFull);
+    let dropped = || routes.counters("in").dropped.of(DropCause::QueueFull);
     for _ in 0..8 {
         let mut client = world.client("c").await;
         client.publish("x", &[0; 400_000], QoS::AtLeastOnce).await;
@@ -436,14 +440,13 @@ async fn mqtt_8_1_what_clients_leave_in_front_of_a_full_route_is_bounded() {
         client.disconnect(ReasonCode::Success).await;
         client.closed().await;
     }
-    eventually("two have a place", || dropped() == 6).await;
     let mut client = world.client("c").await;
     client.publish("x", b"", QoS::AtMostOnce).await;
     client.disconnect(ReasonCode::Success).await;
     client.closed().await;
-    eventually("QoS 0 is given up", || dropped() == 7).await;
+    eventually("QoS 0 is given up", || dropped() == 1).await;
     probe.resume();
-    eventually("the others arrive", || probe.seen() == 2).await;
+    eventually("the two that had a place arrive", || probe.seen() == 2).await;
     assert_eq!(world.stop().await.cut_publishes, 0);
 }
 
@@ -473,7 +476,7 @@ async fn s8_31_a_client_id_is_a_label_and_nothing_else() {
     assert_eq!(&*shown.foreign, fingerprint, "shown as a claim");
 }
 
-/// Reserved names from a client are removed and counted; the mark is read. [mqtt 11.2]
+/// Reserved names from a client are removed and counted, and so is a loop mark.
 #[tokio::test]
 async fn mqtt_11_2_reserved_names_cannot_be_forged() {
     let fabric = MemoryFabric::new();
@@ -507,45 +510,39 @@ async fn mqtt_11_2_reserved_names_cannot_be_forged() {
     let mut marked = message("x", b"", QoS::AtLeastOnce);
     marked.properties.message.user_properties =
         user_properties(&[("weida-via", "abababababababab")]);
-    probe.answer(Outcome::Dropped(DropCause::Loop));
     a.publish_with(marked).await;
-    assert_eq!(
-        a.puback().await.1,
-        ReasonCode::Success,
-        "there is nothing to send again"
-    );
+    assert_eq!(a.puback().await.1, ReasonCode::Success);
     let crossed = probe.next().await;
-    assert!(crossed.via.contains([0xab; 8]), "the route judges the mark");
+    assert!(crossed.via.is_empty());
     assert_eq!(crossed.meta.get("weida-via"), None);
+    let local = b.message().await;
+    assert!(local.properties.message.user_properties.is_empty());
 }
 
-/// Names map by template and bijection; one that cannot cross is refused. [mqtt 10]
 #[tokio::test]
-async fn mqtt_10_names_cross_or_are_refused() {
+async fn message_enters_every_matching_route_with_its_own_topic() {
     let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let filters = ["plant/+/#", "plant/7.1/temp", "other/#"];
+    let probes = filters.map(|filter| fabric.add_ingress(filter, Outcome::Receipt));
     let mut config = config();
-    config.ingress = vec![push("in", "plant/+/#")];
-    config.ingress[0].route.topic = Template::parse("site.{1}.{rest}", &WEIDA).unwrap();
+    config.ingress = filters.map(|filter| push(filter, filter)).into();
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
-    for (topic, mapped) in [
-        ("plant/7.1/temp/a", "site.7%2E1.temp.a"),
-        ("plant/7.1/temp/a", "site.7%2E1.temp.a"),
-        ("plant/8/x", "site.8.x"),
-    ] {
-        assert_eq!(client.publish_acked(topic, b"").await, ReasonCode::Success);
-        assert_eq!(probe.next().await.topic.as_str(), mapped);
-    }
     let long = format!("plant/{}/x", "n".repeat(300));
-    assert_eq!(
-        client.publish_acked(&long, b"").await,
-        ReasonCode::TopicNameInvalid
-    );
-    assert_eq!(
-        world.metrics.refused(Op::Publish, Cause::NameTooLong).get(),
-        1
-    );
+    let topics = [
+        "plant/7.1/temp",
+        "plant/7.1/temp",
+        "nowhere",
+        &long,
+        "plant/7.1/temp",
+    ];
+    for topic in topics {
+        client.publish_acked(topic, b"").await;
+    }
+    for topic in topics.into_iter().filter(|topic| *topic != "nowhere") {
+        assert_eq!(probes[0].next().await.topic.as_str(), topic);
+    }
+    assert_eq!(probes.map(|probe| probe.seen()), [4, 3, 0]);
 }
 
 /// A delivery reaches the matching sessions with the proved mark, and is settled by their
@@ -555,14 +552,14 @@ async fn a_delivery_is_settled_when_every_session_acknowledged() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Receipt)];
+    config.egress = vec![egress("out", AckOn::Receipt)];
     let world = World::start(config, fabric).await;
     let (mut a, mut b) = (world.client("a").await, world.client_v4("b").await);
     a.subscribe("cmd/#", QoS::AtLeastOnce).await;
     b.subscribe("cmd/7/open", QoS::AtLeastOnce).await;
-    let mut marked = envelope("out", "cmd.7.open", b"now");
+    let mut marked = envelope("cmd.7.open", b"now");
     marked.via.push([0xab; 8]).unwrap();
-    let settled = probe.push(marked).await.unwrap();
+    let settled = probe.push(marked);
     let mut settled = Box::pin(settled);
     let (first, second) = (a.message().await, b.message().await);
     assert_eq!(
@@ -580,51 +577,18 @@ async fn a_delivery_is_settled_when_every_session_acknowledged() {
     assert_eq!(settled.await, Outcome::Receipt);
 }
 
-/// A client that does not acknowledge holds the route up for `attempt_timeout`, however long the message lives. [mqtt 11.1]
-#[tokio::test]
-async fn mqtt_11_1_a_long_lived_message_is_not_awaited_longer() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_egress("out", 16);
-    let mut config = config();
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Receipt)];
-    config.egress[0].attempt_timeout = Duration::from_secs(2);
-    config.egress[0].in_flight = 1;
-    let world = World::start(config, fabric).await;
-    let mut mute = world.client("mute").await;
-    mute.subscribe("mute", QoS::AtLeastOnce).await;
-    let mut other = world.client("other").await;
-    other.subscribe("other", QoS::AtLeastOnce).await;
-    let lives_until = Some(Instant::now() + Duration::from_secs(3600));
-    let sender = probe.sender();
-    let first = envelope("out", "mute", b"");
-    let first = sender.send(first, false, lives_until).await.unwrap();
-    mute.message().await;
-    let second = envelope("out", "other", b"");
-    let second = sender.send(second, false, lives_until).await.unwrap();
-    later(Duration::from_secs(3)).await;
-    // Less than a receipt, and no loss: the client has it in its queue.
-    let fanned = Outcome::Fanned {
-        copies: 1,
-        dropped: 0,
-    };
-    assert_eq!(first.await, fanned);
-    let got = other.message().await;
-    other.acknowledge(&got).await;
-    assert_eq!(second.await, Outcome::Receipt);
-}
-
 /// A route may ask for QoS 2 toward the clients; PUBCOMP is what settles it. [mqtt 11.1]
 #[tokio::test]
 async fn mqtt_11_1_a_qos_2_delivery_is_settled_by_pubcomp() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Receipt)];
+    config.egress = vec![egress("out", AckOn::Receipt)];
     config.egress[0].qos = 2;
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     client.subscribe("x", QoS::ExactlyOnce).await;
-    let settled = probe.push(envelope("out", "x", b"")).await.unwrap();
+    let settled = probe.push(envelope("x", b""));
     let mut settled = Box::pin(settled);
     let got = client.message().await;
     assert_eq!(got.qos, QoS::ExactlyOnce);
@@ -643,12 +607,12 @@ async fn deliveries_that_do_not_arrive_say_why() {
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
     config.listeners[0].max_message_bytes = 2048;
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Receipt)];
+    config.egress = vec![egress("out", AckOn::Receipt)];
     let world = World::start(config, fabric).await;
     let push = |topic: &'static str, payload: Vec<u8>| {
-        let envelope = envelope("out", topic, &payload);
+        let envelope = envelope(topic, &payload);
         let probe = &probe;
-        async move { probe.push(envelope).await.unwrap().await }
+        probe.push(envelope)
     };
     assert_eq!(
         push("x", vec![]).await,
@@ -668,7 +632,7 @@ async fn deliveries_that_do_not_arrive_say_why() {
         a.message().await;
         drop(a);
     });
-    assert_eq!(outcome, Outcome::Indeterminate);
+    assert_eq!(outcome, Outcome::Unavailable);
 }
 
 /// Named loss N17: a name that clients close their connection over is dropped, and who is subscribed hears the next message.
@@ -677,23 +641,19 @@ async fn mqtt_n17_a_name_that_clients_close_over_is_dropped() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Sent)];
+    config.egress = vec![egress("out", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut a = world.client("a").await;
     a.subscribe("#", QoS::AtMostOnce).await;
     for topic in ["a\nb", "a.\u{7f}", "\t", "\u{85}", "\u{ffff}", "\u{fdd0}.x"] {
-        let outcome = probe
-            .push(envelope("out", topic, b"x"))
-            .await
-            .unwrap()
-            .await;
+        let outcome = probe.push(envelope(topic, b"x")).await;
         assert_eq!(outcome, Outcome::Dropped(DropCause::BadName), "{topic:?}");
     }
-    let mut odd = envelope("out", "next", b"x");
+    let mut odd = envelope("next", b"x");
     odd.content_type = Some("text\nplain".into());
     odd.meta.push("site", "a\tb").unwrap();
     odd.meta.push("unit", "°C").unwrap();
-    probe.push(odd).await.unwrap().await;
+    probe.push(odd).await;
     let got = a.message().await;
     assert_eq!(got.topic.as_str(), "next");
     assert_eq!(got.properties.message.content_type, None);
@@ -710,23 +670,23 @@ async fn mqtt_11_2_a_weida_peer_cannot_speak_for_the_gateway() {
     let spelled = fabric.add_egress("spelled", 16);
     let mut config = config();
     config.grants = vec![allow("anonymous", &["#"], &["#", "$SYS/#", "$reply/#"])];
-    let sent = |name| egress(name, Pattern::Subscribe, AckOn::Sent);
+    let sent = |name| egress(name, AckOn::Sent);
     config.egress = vec![sent("out"), sent("spelled")];
     config.egress[1].route.topic = Template::parse("$SYS/site/{topic}", &MQTT).unwrap();
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     client.subscribe("$SYS/#", QoS::AtMostOnce).await;
     for topic in ["$SYS.gateway.version", "$reply.abab.1", "$x"] {
-        let settled = probe.push(envelope("out", topic, b"")).await.unwrap();
+        let settled = probe.push(envelope(topic, b""));
         assert_eq!(settled.await, Outcome::Dropped(DropCause::BadName));
     }
-    let settled = spelled.push(envelope("spelled", "load", b"7")).await;
+    let settled = spelled.push(envelope("load", b"7"));
     assert_eq!(client.message().await.topic.as_str(), "$SYS/site/load");
     let fanned = Outcome::Fanned {
         copies: 1,
         dropped: 0,
     };
-    assert_eq!(settled.unwrap().await, fanned);
+    assert_eq!(settled.await, fanned);
 }
 
 /// Named loss N4: a weida payload one byte over the cap is refused whole, never cut.
@@ -736,15 +696,11 @@ async fn mqtt_n4_one_byte_over_the_cap_is_refused() {
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
     config.listeners[0].max_message_bytes = 4096;
-    config.egress = vec![egress("out", Pattern::Pull, AckOn::Sent)];
+    config.egress = vec![egress("out", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut a = world.client("a").await;
     a.subscribe("#", QoS::AtMostOnce).await;
-    let settled = probe
-        .push(envelope("out", "x", &[7; 4096]))
-        .await
-        .unwrap()
-        .await;
+    let settled = probe.push(envelope("x", &[7; 4096])).await;
     assert_eq!(
         settled,
         Outcome::Fanned {
@@ -753,11 +709,7 @@ async fn mqtt_n4_one_byte_over_the_cap_is_refused() {
         }
     );
     assert_eq!(a.message().await.payload.len(), 4096);
-    let settled = probe
-        .push(envelope("out", "x", &[7; 4097]))
-        .await
-        .unwrap()
-        .await;
+    let settled = probe.push(envelope("x", &[7; 4097])).await;
     assert_eq!(settled, Outcome::Refused(Refusal::TooLarge));
     a.silent_for(QUIET).await;
 }
@@ -789,7 +741,7 @@ async fn s17_32_suback_is_given_on_local_knowledge() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 4);
     let mut config = config();
-    config.egress = vec![egress("out", Pattern::Subscribe, AckOn::Sent)];
+    config.egress = vec![egress("out", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut a = world.client("a").await;
     assert_eq!(
@@ -797,10 +749,7 @@ async fn s17_32_suback_is_given_on_local_knowledge() {
         ReasonCode::GrantedQos1
     );
     a.silent_for(QUIET).await;
-    let settled = probe
-        .push(envelope("out", "silent.path", b"late"))
-        .await
-        .unwrap();
+    let settled = probe.push(envelope("silent.path", b"late"));
     assert_eq!(&a.message().await.payload[..], b"late");
     assert_eq!(
         settled.await,
@@ -823,7 +772,7 @@ async fn s17_33_a_filter_that_nothing_can_reach_is_refused() {
     assert_eq!(code, ReasonCode::ImplementationSpecificError);
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_egress("out", 4);
-    config.egress = vec![egress("out", Pattern::Subscribe, AckOn::Sent)];
+    config.egress = vec![egress("out", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut a = world.client("a").await;
     assert_eq!(
@@ -870,7 +819,7 @@ async fn a_fan_out_route_acknowledges_at_sent() {
         },
     );
     let mut config = config();
-    config.ingress = vec![ingress("pub", "#", Pattern::Publish, AckOn::Sent)];
+    config.ingress = vec![ingress("pub", "#", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     assert_eq!(client.publish_acked("x", b"").await, ReasonCode::Success);
@@ -921,21 +870,20 @@ async fn mqtt_14_check_refuses_what_cannot_be_honoured() {
     assert_eq!(refused(config()), 0);
     let mut bad = config();
     bad.ingress = vec![
-        ingress("fan", "#", Pattern::Publish, AckOn::Receipt),
-        ingress("wrong", "#", Pattern::Pull, AckOn::Receipt),
+        ingress("fan", "#", AckOn::Receipt),
+        ingress("shared", "$share/g/#", AckOn::Receipt),
     ];
     bad.ingress[0].listener = "elsewhere".into();
     bad.listeners[0].receive_maximum = 0;
     bad.listeners[0].max_qos = 3;
     bad.listeners[0].queue.full = weida_mqtt::config::QueueFull::Block;
-    bad.egress = vec![egress("out", Pattern::Pull, AckOn::Processed)];
+    bad.egress = vec![egress("out", AckOn::Processed)];
     bad.egress[0].retain = true;
     bad.listeners[0].retain = false;
-    assert!(refused(bad) >= 8, "all at once");
+    assert!(refused(bad) >= 7, "all at once");
     let mut unknown = config();
     unknown.ingress = vec![push("nobody-knows", "#")];
     assert_eq!(refused(unknown), 1, "the fabric does not know the route");
-    assert_eq!(route("r", Pattern::Push, AckOn::Receipt).id.as_str(), "r");
 }
 
 /// A drain with a stuck route ends at its bound and says what was cut. [gateway rule 10]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, MemoryFabric, Outcome, Pattern};
+use weida_bridge::{AckOn, MemoryFabric, Outcome};
 use weida_mqtt::codec::{Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Reassign, SessionExpiry};
 
@@ -168,13 +168,13 @@ async fn mqtt_11_4_a_request_goes_to_one_of_shared_responders() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("ask", 16);
     let mut config = config();
-    config.egress = vec![egress("ask", Pattern::Reply, AckOn::Reply)];
+    config.egress = vec![egress("ask", AckOn::Reply)];
     let world = World::start(config, fabric).await;
     let (mut a, mut b) = (worker(&world, "a", 9).await, worker(&world, "b", 9).await);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(5);
     for turn in 0..2 {
-        let request = envelope("ask", "work.x", b"?");
-        let answer = probe.request(request, deadline).await.unwrap();
+        let request = envelope("work.x", b"?");
+        let answer = probe.request(request, deadline);
         let (asked, other) = match turn {
             0 => (&mut a, &mut b),
             _ => (&mut b, &mut a),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, MemoryFabric, Outcome, Pattern};
+use weida_bridge::{AckOn, MemoryFabric, Outcome};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode};
 
 use crate::common::{Client, Options, World, allow, config, ingress};
@@ -101,7 +101,7 @@ async fn a_will_is_authorised_and_routed() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config();
     config.grants = vec![allow("anonymous", &["will/#"], &["#"])];
-    config.ingress = vec![ingress("in", "will/#", Pattern::Push, AckOn::Receipt)];
+    config.ingress = vec![ingress("in", "will/#", AckOn::Receipt)];
     let world = World::start(config, fabric).await;
     drop(Client::connect(world.addr, Options::v5("a").will("will/x", "routed", None)).await);
     assert_eq!(&probe.next().await.payload[..], b"routed");

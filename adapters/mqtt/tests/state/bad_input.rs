@@ -161,7 +161,7 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
 }
 
 #[test]
-fn mqtt_3_3_user_properties_beyond_32_pairs_cost_one_message() {
+fn user_properties_beyond_the_size_limit_cost_one_message() {
     let now = start();
     let mut connection = connected(Version::V5);
     let mut packet = |pairs: usize, value: &str| {
@@ -183,16 +183,14 @@ fn mqtt_3_3_user_properties_beyond_32_pairs_cost_one_message() {
         };
         connection.on_packet(Packet::Publish(publish), now).unwrap()
     };
-    assert!(matches!(packet(32, "v"), Event::Publish(_)));
-    for (pairs, value) in [(33, "v"), (1, &*"v".repeat(8192))] {
-        let Event::PublishRefused {
-            packet_id: None,
-            violation,
-            ..
-        } = packet(pairs, value)
-        else {
-            panic!("too many")
-        };
-        assert_eq!(violation.reason_code(), ReasonCode::QuotaExceeded);
-    }
+    assert!(matches!(packet(1000, "v"), Event::Publish(_)));
+    let Event::PublishRefused {
+        packet_id: None,
+        violation,
+        ..
+    } = packet(5, &"v".repeat(60_000))
+    else {
+        panic!("too large")
+    };
+    assert_eq!(violation.reason_code(), ReasonCode::QuotaExceeded);
 }

@@ -4,9 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{DropCause, Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
-use weida_core::TraceContext;
+use weida_bridge::{Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
 use weida_core::trace::fit_tracestate;
+use weida_core::{PeerIdentity, TraceContext};
 
 use super::names::{PEER, VIA, is_forged};
 use crate::client::Incoming;
@@ -19,19 +19,24 @@ pub(super) const MSG_ID: &str = "Nats-Msg-Id";
 const TTL: &str = "Nats-TTL";
 const CONTENT_TYPE: &str = "Content-Type";
 /// What its publisher calls a message.
-pub(super) const MESSAGE_ID: &str = "message-id";
+const MESSAGE_ID: &str = "message-id";
+/// The `Nats-Msg-Id` of a message that was read from NATS.
+const SOURCE_MSG_ID: &str = "nats.msg-id";
+/// By this name a peer says which value of a key it replaces, and hears which one it got.
+pub(super) const REVISION: &str = "revision";
+const EXPECTED_REVISION: &str = "Nats-Expected-Last-Subject-Sequence";
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
 const MAX_CONTENT_TYPE: usize = 256;
 
 /// What of a message crosses beside its payload and its name.
 pub(super) struct Crossing<'a> {
-    pub(super) message: &'a Incoming,
+    pub(super) subject: &'a str,
+    pub(super) has_reply: bool,
+    pub(super) headers: &'a Headers,
     /// Where a consumer delivered it from.
     pub(super) delivered: Option<&'a AckAddress>,
     pub(super) queue: Option<&'a str>,
-    /// What the route leaves behind.
-    pub(super) drop_meta: &'a MetaNames,
 }
 
 impl Crossing<'_> {
@@ -43,8 +48,7 @@ impl Crossing<'_> {
     pub(super) fn fill(&self, envelope: &mut Envelope) -> Result<u64, MetaError> {
         let mut removed = 0;
         let (mut parent, mut state) = (None, None);
-        let mut full = false;
-        for (name, value) in self.message.headers.iter() {
+        for (name, value) in self.headers.iter() {
             match name {
                 TRACEPARENT if TraceContext::parse_traceparent(value).is_ok() => {
                     parent = Some(value.to_owned());
@@ -58,22 +62,16 @@ impl Crossing<'_> {
                 _ if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE => {
                     envelope.content_type = Some(value.into());
                 }
-                // A gateway's id for a stream, beside the publisher's own.
-                MSG_ID if self.message.headers.get(MESSAGE_ID).is_some() => {}
-                _ if is_forged(name) => removed += 1,
-                _ if full => {}
-                _ => {
-                    let name = if name == MSG_ID { MESSAGE_ID } else { name };
-                    // Its like were meant for the server, which obeyed them. (Named loss L12.)
-                    let of_server = name.starts_with("Nats-");
-                    if of_server || (!self.drop_meta.is_empty() && self.drop_meta.contains(name)) {
-                        continue;
+                MSG_ID => {
+                    if self.headers.get(MESSAGE_ID).is_none() {
+                        envelope.meta.push(MESSAGE_ID, value)?;
                     }
-                    match envelope.meta.push(name, value) {
-                        Err(error) if self.drop_meta.is_empty() => return Err(error),
-                        pushed => full = pushed.is_err(),
-                    }
+                    envelope.meta.push(SOURCE_MSG_ID, value)?;
                 }
+                _ if is_forged(name) => removed += 1,
+                // Its like were meant for the server, which obeyed them. (Named loss L12.)
+                _ if name.starts_with("Nats-") => {}
+                _ => envelope.meta.push(name, value)?,
             }
         }
         envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
@@ -84,16 +82,14 @@ impl Crossing<'_> {
     /// Where it comes from. It only informs: where the publisher's own headers take all the room it is left out.
     fn describe(&self, meta: &mut Meta) {
         let mut say = |name: &'static str, value: &str| {
-            if self.drop_meta.is_empty() || !self.drop_meta.contains(name) {
-                let _: Result<(), MetaError> = meta.push(name, value);
-            }
+            let _: Result<(), MetaError> = meta.push(name, value);
         };
-        say("nats.subject", &self.message.subject);
+        say("nats.subject", self.subject);
         if let Some(queue) = self.queue {
             say("nats.queue", queue);
         }
         let Some(from) = self.delivered else {
-            if self.message.reply.is_some() {
+            if self.has_reply {
                 say("nats.has-reply", "1");
             }
             return;
@@ -149,72 +145,157 @@ fn lifetime(text: &str) -> Option<Duration> {
         .filter(|it| !it.is_zero())
 }
 
-/// Headers of a message that comes from weida, with the proved peer and the mark that its route left on it.
-///
-/// # Errors
-///
-/// A header that NATS cannot spell, or that would change what a stream does with the message: the transfer is refused, for
-/// left out it would say something else.
-pub(super) fn from_envelope(
-    envelope: &Envelope,
-    allowed: &MetaNames,
-) -> Result<Headers, DropCause> {
-    let mut headers = Headers::new();
-    let mut push = |name: &str, value: &str| {
-        let pushed = headers.push(name, value);
-        pushed.map_err(|_| DropCause::BadPayload)
-    };
-    restore(&envelope.meta, allowed, &mut push)?;
-    if let Some(text) = &envelope.content_type {
-        push(CONTENT_TYPE, text)?;
-    }
-    if let Some(trace) = &envelope.trace {
-        push(TRACEPARENT, &trace.parent)?;
-        if let Some(state) = &trace.state {
-            push(TRACESTATE, state)?;
-        }
-    }
-    if let Some(peer) = envelope.peer_text() {
-        push(PEER, &peer)?;
-    }
-    if !envelope.via.is_empty() {
-        push(VIA, &envelope.via.to_string())?;
-    }
-    // Of a dead letter on its way to whoever looks after those. [nats 4]
-    if let Some(given_up) = &envelope.given_up {
-        push("Weida-Reason", given_up.reason.as_str())?;
-        push("Weida-Attempts", &given_up.attempts.to_string())?;
-        push("Weida-Route", given_up.route.as_str())?;
-        for (name, place) in [
-            ("Nats-Stream", "nats.stream"),
-            ("Nats-Sequence", "nats.stream-seq"),
-        ] {
-            if let Some(value) = envelope.meta.get(place) {
-                push(name, value)?;
-            }
-        }
-    }
-    Ok(headers)
+/// The kind of destination, as far as it affects headers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Destination {
+    Subject,
+    Stream,
+    Bucket,
 }
 
-/// Bare names become headers, foreign ones stay out.
-fn restore(
-    meta: &Meta,
-    allowed: &MetaNames,
-    push: &mut impl FnMut(&str, &str) -> Result<(), DropCause>,
-) -> Result<(), DropCause> {
-    for (name, value) in meta.iter() {
-        if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) {
-            continue;
-        }
-        let of_server = name.len() > 4 && name.as_bytes()[..5].eq_ignore_ascii_case(b"nats-");
-        match name {
-            MESSAGE_ID => push(MSG_ID, value)?,
-            _ if of_server && !allowed.contains(name) => return Err(DropCause::BadPayload),
-            _ => push(name, value)?,
+/// Builds the headers of outgoing messages, reusing its buffers.
+#[derive(Debug)]
+pub(super) struct HeaderEncoder {
+    destination: Destination,
+    /// The `Nats-*` headers that senders may set.
+    allowed: MetaNames,
+    /// The headers of the last message.
+    pub(super) headers: Headers,
+    /// The last metadata, and how many of `headers` came from it.
+    meta: Option<(Meta, usize)>,
+    /// The last loop mark and peer with their texts. They rarely change within a route.
+    via: (Via, String),
+    peer: Option<(PeerIdentity, String)>,
+}
+
+impl HeaderEncoder {
+    pub(super) fn new(destination: Destination, allowed: MetaNames) -> Self {
+        Self {
+            destination,
+            allowed,
+            headers: Headers::new(),
+            meta: None,
+            via: Default::default(),
+            peer: None,
         }
     }
-    Ok(())
+
+    /// Replaces `self.headers` with the headers of `envelope`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if NATS cannot represent a header, or if a header commands the server and
+    /// the route does not allow it. Leaving such a header out would change the message's meaning.
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(), String> {
+        let is_cacheable = !envelope.id.is_anew();
+        match &self.meta {
+            Some((meta, count)) if is_cacheable && *meta == envelope.meta => {
+                self.headers.truncate(*count);
+            }
+            _ => {
+                self.meta = None;
+                self.headers.truncate(0);
+                self.encode_meta(envelope)?;
+                let count = self.headers.iter().len();
+                self.meta = is_cacheable.then(|| (envelope.meta.clone(), count));
+            }
+        }
+        let headers = &mut self.headers;
+        if let Some(text) = &envelope.content_type {
+            push(headers, CONTENT_TYPE, text)?;
+        }
+        if let Some(trace) = &envelope.trace {
+            push(headers, TRACEPARENT, &trace.parent)?;
+            if let Some(state) = &trace.state {
+                push(headers, TRACESTATE, state)?;
+            }
+        }
+        if let Some(peer) = envelope.peer {
+            self.peer.take_if(|(last, _)| *last != peer);
+            let (_, text) = self.peer.get_or_insert_with(|| (peer, peer.to_string()));
+            push(headers, PEER, text)?;
+        } else if let Some(text) = envelope.peer_text() {
+            push(headers, PEER, &text)?;
+        }
+        if !envelope.via.is_empty() {
+            if self.via.0 != envelope.via {
+                self.via = (envelope.via.clone(), envelope.via.to_string());
+            }
+            push(headers, VIA, &self.via.1)?;
+        }
+        if let Some(given_up) = &envelope.given_up {
+            push(headers, "Weida-Reason", given_up.reason.as_str())?;
+            push(headers, "Weida-Attempts", &given_up.attempts.to_string())?;
+            push(headers, "Weida-Route", given_up.route.as_str())?;
+            for (name, origin) in [
+                ("Nats-Stream", "nats.stream"),
+                ("Nats-Sequence", "nats.stream-seq"),
+            ] {
+                if let Some(value) = envelope.meta.get(origin) {
+                    push(headers, name, value)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn encode_meta(&mut self, envelope: &Envelope) -> Result<(), String> {
+        for (name, value) in envelope.meta.iter().filter(|(name, _)| is_header(name)) {
+            let name = match name {
+                MESSAGE_ID => {
+                    let id = self.sender_id(envelope, value);
+                    if let Some(id) = id {
+                        push(&mut self.headers, MSG_ID, id)?;
+                    }
+                    if id == Some(value) {
+                        continue;
+                    }
+                    name
+                }
+                REVISION if self.destination == Destination::Bucket => EXPECTED_REVISION,
+                _ if commands_server(name) && !self.allowed.contains(name) => {
+                    return Err(format!(
+                        "header {name:?} commands the NATS server; add it to allow_nats_headers or \
+                         remove it with set.drop_meta"
+                    ));
+                }
+                MSG_ID if envelope.id.is_anew() => MESSAGE_ID,
+                _ => name,
+            };
+            push(&mut self.headers, name, value)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the `Nats-Msg-Id` that the sender may set for a message with this `message-id`.
+    ///
+    /// A stream discards messages by that header, so the route has to allow it. Between two NATS
+    /// subjects the header is only passed on.
+    fn sender_id<'a>(&self, envelope: &'a Envelope, message_id: &'a str) -> Option<&'a str> {
+        if envelope.id.is_anew() || envelope.meta.get(MSG_ID).is_some() {
+            return None;
+        }
+        let original = envelope.meta.get(SOURCE_MSG_ID);
+        if self.allowed.contains(MSG_ID) {
+            return original.or(Some(message_id));
+        }
+        original.filter(|_| self.destination == Destination::Subject)
+    }
+}
+
+pub(super) fn push(headers: &mut Headers, name: &str, value: &str) -> Result<(), String> {
+    let pushed = headers.push(name, value);
+    pushed.map_err(|error| format!("NATS cannot carry header {name:?}: {error}"))
+}
+
+/// Returns whether a metadata entry is an application header.
+fn is_header(name: &str) -> bool {
+    !is_of_one_protocol(name) && !is_reserved(name, Toward::Foreign)
+}
+
+fn commands_server(name: &str) -> bool {
+    name.get(..5)
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("nats-"))
 }
 
 /// The answer of a responder at the broker as weida sees it; headers past the bound stay out.
@@ -241,20 +322,17 @@ pub(super) fn from_reply(reply: &Reply) -> Headers {
     let mut headers = Headers::new();
     let mut push = |name: &str, value: &str| {
         let _: Result<(), _> = headers.push(name, value); // left out, as said above
-        Ok(())
     };
-    let nothing = MetaNames::default();
     for (name, value) in reply.meta.iter() {
-        let mut one = Meta::new();
-        if one.push(name, value).is_ok() {
-            let _: Result<(), DropCause> = restore(&one, &nothing, &mut push);
+        if is_header(name) && !commands_server(name) {
+            push(name, value);
         }
     }
     if let Some(text) = &reply.content_type {
-        let _: Result<(), DropCause> = push(CONTENT_TYPE, text);
+        push(CONTENT_TYPE, text);
     }
     if let Some(peer) = &reply.peer {
-        let _: Result<(), DropCause> = push(PEER, &peer.to_string());
+        push(PEER, &peer.to_string());
     }
     headers
 }

@@ -3,7 +3,7 @@
 //! | File | Job |
 //! | --- | --- |
 //! | `names`, `headers` | the NATS name space; headers to metadata and back |
-//! | `settle` | what an outcome means to a consumer or requester, and answers of the server to weida |
+//! | `settle` | outcomes of requests, both ways |
 //! | `source` | subjects, streams and buckets into routes |
 //! | `sink` | routes to subjects, streams, buckets and responders |
 
@@ -14,17 +14,16 @@ mod sink;
 mod source;
 
 use std::convert::Infallible;
-use std::future::pending;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Direction, FabricError, RouteId};
+use weida_bridge::ConnectionState;
 
 pub use self::names::{NATS, reserved_subjects};
 
 pub(crate) use self::sink::sink;
-use self::sink::{Errands, Write};
+use self::sink::{Publisher, Requester};
 pub(crate) use self::source::source;
-use self::source::{Consume, Read, Watch};
+use self::source::{Consumer, Subscriber, Watch};
 use crate::client::{End, Role, Seat, Wire};
 
 /// What one connection does.
@@ -32,49 +31,33 @@ pub(crate) enum Work {
     /// Shows that the broker is there.
     Nothing(Idle),
     /// Reads a subject.
-    Read(Read),
+    Subscribe(Box<Subscriber>),
     /// Reads a stream.
-    Consume(Box<Consume>),
+    Consume(Box<Consumer>),
     /// Reads a bucket.
-    Watch(Watch),
-    /// Writes to subjects.
-    Write(Write),
-    /// Writes, asks or stores, with an answer for each.
-    Errands(Errands),
-}
-
-/// A route that the fabric does not know as the configuration does.
-#[derive(Debug)]
-pub(crate) struct Unknown {
-    pub(crate) route: RouteId,
-    pub(crate) source: FabricError,
-}
-
-impl Work {
-    /// Its route, and which end of it this is.
-    pub(crate) fn route(&self) -> Option<(RouteId, Direction)> {
-        let (route, end) = match self {
-            Self::Nothing(_) => return None,
-            Self::Read(role) => (role.route(), Direction::Ingress),
-            Self::Consume(role) => (role.route(), Direction::Ingress),
-            Self::Watch(role) => (role.route(), Direction::Ingress),
-            Self::Write(role) => (role.route(), Direction::Egress),
-            Self::Errands(role) => (role.route(), Direction::Egress),
-        };
-        Some((route.clone(), end))
-    }
+    Watch(Box<Watch>),
+    /// Publishes to subjects, a stream or a bucket.
+    Publish(Box<Publisher>),
+    /// Sends requests, or gets values from a bucket.
+    Request(Box<Requester>),
 }
 
 /// A connection without a route.
 pub(crate) struct Idle;
 
 impl Role for Idle {
-    async fn serve(&mut self, wire: &mut Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        let serves = seat.attend(wire, stop.cancelled());
+    type Connection = Wire;
+
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
+        let serves = seat.attend(&mut wire, stop.cancelled());
         serves.await.map_or_else(|end| end, |()| End::SHUTDOWN)
     }
 
-    async fn idle(&mut self) -> Infallible {
-        pending().await
-    }
+    fn set_state(&self, _: ConnectionState) {}
+}
+
+/// Returns how a loop ended that only ends with an error.
+fn ended(result: Result<Infallible, End>) -> End {
+    let Err(end) = result;
+    end
 }

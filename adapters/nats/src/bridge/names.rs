@@ -1,10 +1,7 @@
 //! How NATS spells names, and which header names nobody may bring along. [nats 3] [gateway 8.3]
 
-use std::sync::{Mutex, PoisonError};
-
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Captures, DropCause, Meta, ReservedNames, Route, Space, WEIDA};
-use weida_core::Topic;
+use weida_bridge::{ReservedNames, Space};
 
 use crate::client::Target;
 use crate::codec::Subject;
@@ -48,9 +45,6 @@ pub fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNam
     }
 }
 
-/// Most tokens of a subject that crosses.
-const MAX_TOKENS: usize = 64;
-
 /// The mark that is read on every input and may therefore stay.
 pub(super) const VIA: &str = "Weida-Via";
 /// The proved peer, as subscribers see it.
@@ -61,78 +55,10 @@ pub(super) fn is_forged(name: &str) -> bool {
     is_reserved(name, Toward::Weida)
 }
 
-/// The last name that one route mapped: sources publish to few subjects.
-#[derive(Debug, Default)]
-pub(super) struct LastName(Option<(Box<str>, Topic)>);
-
-impl LastName {
-    /// The weida topic of `subject`, by the route's template; `filter` is what its wildcards refer to.
-    pub(super) fn map(
-        &mut self,
-        route: &Route,
-        filter: &str,
-        subject: &str,
-        meta: &Meta,
-    ) -> Result<Topic, DropCause> {
-        if let Some((_, topic)) = self.0.as_ref().filter(|(known, _)| **known == *subject) {
-            return Ok(topic.clone());
-        }
-        if subject.split('.').count() > MAX_TOKENS {
-            return Err(DropCause::NameTooLong);
-        }
-        let captures = Captures::new(&NATS, filter, subject).meta(meta);
-        let mapped = route.topic.render(&captures).map_err(|it| it.cause())?;
-        let topic = Topic::new(mapped).map_err(|_| DropCause::NameTooLong)?;
-        // What the name is made of besides the subject differs from message to message.
-        let lasts = !route.topic.as_str().contains("{meta.");
-        self.0 = lasts.then(|| (subject.into(), topic.clone()));
-        Ok(topic)
-    }
-}
-
-/// The last subject that one route wrote to: weida peers publish under few topics, too.
-#[derive(Debug)]
-pub(super) struct LastSubject {
-    reserved: ReservedNames,
-    last: Mutex<Option<(Topic, Subject)>>,
-}
-
-impl LastSubject {
-    pub(super) fn new(target: &Target, inbox_prefix: &Subject) -> Self {
-        Self {
-            reserved: reserved_subjects(target, inbox_prefix),
-            last: Mutex::default(),
-        }
-    }
-
-    /// The subject of a message from weida, by the route's template; `filter` is what its wildcards refer to.
-    pub(super) fn of(
-        &self,
-        route: &Route,
-        filter: &str,
-        topic: &Topic,
-        meta: &Meta,
-    ) -> Result<Subject, DropCause> {
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, subject)) = &*last()
-            && known == topic
-        {
-            return Ok(subject.clone());
-        }
-        let captures = Captures::new(&WEIDA, filter, topic.as_str()).meta(meta);
-        let name = route.destination_name(&captures, &self.reserved)?;
-        // The space has spelled everything that could end the word; the codec looks again.
-        let subject = Subject::parse(&name).map_err(|_| DropCause::BadName)?;
-        if !route.topic.as_str().contains("{meta.") {
-            *last() = Some((topic.clone(), subject.clone()));
-        }
-        Ok(subject)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use weida_bridge::WEIDA;
 
     use super::*;
     use crate::codec::is_literal;

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, warn};
 use weida_bridge::Backoff;
 
 use super::config::{Broker, BrokerAddr};
 use super::end::End;
-use super::wire::{Facts, Wire};
+use super::role::Connect;
+use super::wire::Facts;
 use crate::metrics::{BrokerMetrics, Ended};
 
 /// Between two attempts at a broker that refuses our login.
@@ -79,7 +80,7 @@ impl Approach {
     }
 
     /// Opens a connection, or says why there is none. Waits for its turn.
-    pub(super) async fn dial(&self) -> Result<(Wire, BrokerAddr), End> {
+    pub(super) async fn dial<C: Connect>(&self) -> Result<(C, BrokerAddr), End> {
         let mut turn = None;
         loop {
             let (open, closed_until) = {
@@ -103,11 +104,13 @@ impl Approach {
             (way.next(Instant::now()), way.round)
         };
         debug!(%addr, alone = turn.is_some(), "dialling");
-        let dialled = Wire::open(&self.broker, &addr, &self.metrics).await;
-        match dialled {
-            Ok(wire) => {
-                self.way().found(&wire.facts, &self.broker, addr.tls);
-                Ok((wire, addr))
+        let opening = C::open(&self.broker, &addr, &self.metrics);
+        let dialled = timeout(self.broker.connect_timeout, opening).await;
+        let too_slow = "the server did not respond within connect_timeout";
+        match dialled.unwrap_or(Err(End::new(Ended::Unreachable, too_slow))) {
+            Ok(connection) => {
+                self.way().found(connection.facts(), &self.broker, addr.tls);
+                Ok((connection, addr))
             }
             Err(end) => {
                 self.way().missed(end.ended, round);
@@ -306,7 +309,6 @@ mod tests {
                 .chain(["a:4222".to_owned(), "?".to_owned()])
                 .collect(),
             inbox: true,
-            echo: true,
         };
         way.learn(&facts, &approach.broker, true);
         assert_eq!(way.places.len(), MAX_PLACES);

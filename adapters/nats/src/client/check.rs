@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, Pattern, Route};
+use weida_bridge::{AckOn, DeliveryClass, Route};
 
 use super::config::{
     Auth, Broker, BrokerSink, BrokerSource, ConnectorConfig, Origin, Provision, StreamOrigin,
@@ -32,11 +32,11 @@ impl ConnectorConfig {
             broker.check(&mut refused);
         }
         let mut routes = HashSet::new();
-        let sources = self.sources.iter().map(|it| (&it.route, &it.broker));
-        let sinks = self.sinks.iter().map(|it| (&it.route, &it.broker));
-        for (route, broker) in sources.chain(sinks) {
+        let sources = self.sources.iter().map(|it| (&it.route, &it.broker, true));
+        let sinks = self.sinks.iter().map(|it| (&it.route, &it.broker, false));
+        for (route, broker, is_source) in sources.chain(sinks) {
             // A route between two brokers stands in both lists.
-            if !routes.insert((&route.id, route.direction)) {
+            if !routes.insert((&route.id, is_source)) {
                 refused.push(Refused::DuplicateRoute { name: name(route) });
             }
             if !names.contains(broker) {
@@ -45,8 +45,7 @@ impl ConnectorConfig {
                     broker: broker.clone(),
                 });
             }
-            if matches!(route.pattern, Pattern::Request | Pattern::Reply) && route.timeout.is_none()
-            {
+            if route.is_request && route.timeout.is_none() {
                 refused.push(Refused::NoTimeout { route: name(route) });
             }
         }
@@ -140,8 +139,8 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    fn direction(&mut self, wanted: Direction, fits: bool) {
-        if self.route.direction != wanted || !fits {
+    fn pattern(&mut self, fits: bool) {
+        if !fits {
             let route = name(self.route);
             self.refused.push(Refused::WrongPattern { route });
         }
@@ -207,13 +206,7 @@ impl BrokerSource {
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
         let mut judge = Judge { route, refused };
         judge.jetstream(broker, !matches!(self.from, Origin::Subject(_)));
-        let one_way = matches!(route.pattern, Pattern::Publish | Pattern::Push);
-        let asks = matches!(self.from, Origin::Subject(_)) && route.pattern == Pattern::Request;
-        judge.direction(Direction::Ingress, one_way || asks);
-        judge.cannot(
-            route.pattern == Pattern::Publish && route.ack_on != AckOn::Sent,
-            "a weida publish destination does not acknowledge messages; set ack_on = \"sent\"",
-        );
+        judge.pattern(!route.is_request || matches!(self.from, Origin::Subject(_)));
         judge.cannot(
             lossless && route.ack_on == AckOn::Sent,
             "at-least-once delivery requires ack_on = \"receipt\" or higher",
@@ -257,12 +250,6 @@ impl SubjectOrigin {
         );
         judge.range("buffer.messages", self.buffer_messages as u64, 1, 1 << 24);
         judge.range("buffer.bytes", self.buffer_bytes as u64, 1, 1 << 40);
-        judge.range(
-            "max_pending_replies",
-            self.max_pending_replies as u64,
-            1,
-            1 << 20,
-        );
     }
 }
 
@@ -290,7 +277,7 @@ impl StreamOrigin {
         judge.cannot(
             self.max_deliver
                 .is_some_and(|times| (1..5).contains(&times)),
-            "max_deliver must be at least 5, or a destination outage would exhaust it",
+            "max_deliver must be at least 5, or a few restarts would exhaust it",
         );
         let backoffs = i64::try_from(self.backoff.len()).unwrap_or(i64::MAX);
         judge.cannot(
@@ -312,14 +299,7 @@ impl BrokerSink {
         let synced = broker.is_some_and(|broker| broker.sync_always);
         let mut judge = Judge { route, refused };
         judge.jetstream(broker, !matches!(self.to, Target::Subject | Target::Ask(_)));
-        let asks = route.pattern == Pattern::Reply;
-        let fits = match &self.to {
-            Target::Ask(_) | Target::Get { .. } => asks,
-            Target::Subject | Target::Stream(_) | Target::Put { .. } => {
-                asks || matches!(route.pattern, Pattern::Subscribe | Pattern::Pull)
-            }
-        };
-        judge.direction(Direction::Egress, fits);
+        judge.pattern(route.is_request || !matches!(self.to, Target::Ask(_) | Target::Get { .. }));
         match &self.to {
             Target::Subject => {
                 judge.cannot(
@@ -333,7 +313,6 @@ impl BrokerSink {
                 if let Some(stream) = &to.stream {
                     judge.object("expect_stream", stream);
                 }
-                judge.range("in_flight", to.in_flight as u64, 1, 65_536);
                 judge.levels(synced);
             }
             Target::Put { bucket } => {

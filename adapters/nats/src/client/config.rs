@@ -257,8 +257,6 @@ pub struct BrokerSource {
     pub broker: Box<str>,
     /// What is read there.
     pub from: Origin,
-    /// Headers that stay behind.
-    pub drop_meta: MetaNames,
 }
 
 /// What a route reads at a broker.
@@ -288,10 +286,6 @@ pub struct SubjectOrigin {
     pub buffer_messages: usize,
     /// Their payload bytes. Default 64 MiB.
     pub buffer_bytes: usize,
-    /// What a full buffer does. Default: the newest message goes.
-    pub overflow: Overflow,
-    /// Requests that may wait for their answer. Default 4096.
-    pub max_pending_replies: usize,
     /// Read subjects of the server itself too. Default false.
     pub allow_system: bool,
 }
@@ -305,20 +299,9 @@ impl SubjectOrigin {
             queue: None,
             buffer_messages: 8192,
             buffer_bytes: 64 << 20,
-            overflow: Overflow::DropNewest,
-            max_pending_replies: 4096,
             allow_system: false,
         }
     }
-}
-
-/// Which message goes when a buffer is full. The socket never waits for a route: the server would end the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Overflow {
-    /// The one that came last.
-    DropNewest,
-    /// The one that waits longest.
-    DropOldest,
 }
 
 /// A durable pull consumer. It stays at the server when we leave, and several gateways may share it. [nats 7]
@@ -336,7 +319,7 @@ pub struct StreamOrigin {
     pub stream_subjects: Vec<Subject>,
     /// Whether the server has to answer for an acknowledgement. Default: it has to.
     pub ack_mode: AckMode,
-    /// Messages in hand at once. Default 256; 1 keeps the stream's order.
+    /// Messages in hand at once. Default 256.
     pub in_flight: u32,
     /// Most messages asked for at once. Default 64.
     pub batch: u32,
@@ -348,8 +331,9 @@ pub struct StreamOrigin {
     pub backoff: Vec<Duration>,
     /// Where a new consumer begins. Default: at the first message there is.
     pub start: Start,
-    /// How long a message may be held for a route that does not finish it. Default 10 min.
-    pub max_hold: Duration,
+    /// Whether no other client reads this consumer. If so, a new process has the messages that its
+    /// predecessor left unacknowledged redelivered at once, instead of after `ack_wait`.
+    pub exclusive: bool,
 }
 
 impl StreamOrigin {
@@ -369,7 +353,7 @@ impl StreamOrigin {
             max_deliver: None,
             backoff: Vec::new(),
             start: Start::First,
-            max_hold: Duration::from_secs(600),
+            exclusive: false,
         }
     }
 }
@@ -410,8 +394,6 @@ pub struct BrokerSink {
     pub route: Route,
     /// Name of the broker.
     pub broker: Box<str>,
-    /// The weida filter that `{1}` and `{rest}` of the template refer to. Default `#`.
-    pub filter: Box<str>,
     /// What is done with a message there.
     pub to: Target,
     /// Headers that change what a stream does with a message (`Nats-…`) and may cross. Default: none.
@@ -425,7 +407,6 @@ impl BrokerSink {
         Self {
             route,
             broker: broker.into(),
-            filter: "#".into(),
             to,
             allow_headers: MetaNames::default(),
         }
@@ -475,14 +456,6 @@ pub struct StreamTarget {
     pub stream: Option<Box<str>>,
     /// Whether the stream can tell a repeated message. Default true.
     pub dedup: bool,
-    /// For how long it can; ours ends earlier. Default 2 min, as servers have it.
-    pub duplicate_window: Duration,
-    /// Repeat a message that the stream would take for a new one. Default false: its end stays unknown.
-    pub retry_beyond_window: bool,
-    /// How long the stream may take for its acknowledgement; then the message is repeated. Default 5 s.
-    pub ack_timeout: Duration,
-    /// Messages that wait for their acknowledgement at once. Default 256.
-    pub in_flight: usize,
 }
 
 impl Default for StreamTarget {
@@ -490,10 +463,6 @@ impl Default for StreamTarget {
         Self {
             stream: None,
             dedup: true,
-            duplicate_window: Duration::from_secs(120),
-            retry_beyond_window: false,
-            ack_timeout: Duration::from_secs(5),
-            in_flight: 256,
         }
     }
 }

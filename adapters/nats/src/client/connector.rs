@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span};
-use weida_bridge::{Direction, Fabric, RouteId, Scope};
+use weida_bridge::{Fabric, RouteId, Scope};
 
 use super::approach::Approach;
-use super::config::ConnectorConfig;
+use super::config::{ConnectorConfig, Origin, StreamTarget, Target};
 use super::link::Link;
 use super::role::{Role, Seat};
-use crate::bridge::{self, Idle, Unknown, Work};
+use crate::bridge::{self, Idle, Work};
 use crate::error::{ConfigError, Refused, RunError};
 use crate::metrics::BrokerMetrics;
 
@@ -42,7 +42,7 @@ type Start = Box<dyn FnOnce(&mut Scope, tracing::Span) + Send>;
 /// A link that was made and not started.
 struct Task {
     broker: Arc<str>,
-    route: Option<(RouteId, Direction)>,
+    route: Option<RouteId>,
     run: Start,
 }
 
@@ -63,24 +63,29 @@ impl NatsConnector {
         for broker in &config.brokers {
             let sources = config.sources.iter().filter(|it| it.broker == broker.name);
             let sinks = config.sinks.iter().filter(|it| it.broker == broker.name);
-            let mut work: Vec<Result<Work, Unknown>> = sources
-                .map(|source| bridge::source(&fabric, broker, source))
-                .collect();
-            work.extend(sinks.map(|sink| bridge::sink(&fabric, broker, sink)));
-            if work.is_empty() {
-                // A broker without routes shows how it is all the same.
-                work.push(Ok(Work::Nothing(Idle)));
-            }
-            let metrics = Arc::new(BrokerMetrics::new(work.len(), Instant::now()));
+            let connections = (sources.clone().count() + sinks.clone().count()).max(1);
+            let metrics = Arc::new(BrokerMetrics::new(connections, Instant::now()));
             let approach = Arc::new(Approach::new(broker.clone(), Arc::clone(&metrics)));
-            let name: Arc<str> = (*broker.name).into();
-            this.metrics.push((Arc::clone(&name), metrics));
-            for (number, work) in work.into_iter().enumerate() {
+            this.metrics.push(((*broker.name).into(), metrics));
+            let sources = sources.map(|source| {
+                let work = bridge::source(&*fabric, broker, source);
+                (&source.route.id, describe_origin(&source.from), work)
+            });
+            let sinks = sinks.map(|sink| {
+                let work = bridge::sink(&*fabric, broker, sink);
+                (&sink.route.id, describe_target(&sink.to), work)
+            });
+            let mut ends = sources.chain(sinks).enumerate().peekable();
+            if ends.peek().is_none() {
+                // A broker without routes shows how it is all the same.
+                this.add(&approach, 0, None, "", Work::Nothing(Idle));
+            }
+            for (number, (route, object, work)) in ends {
                 match work {
-                    Ok(work) => this.add(&name, &approach, number, &fabric, work),
-                    Err(unknown) => refused.push(Refused::Fabric {
-                        route: unknown.route.as_str().into(),
-                        source: unknown.source,
+                    Ok(work) => this.add(&approach, number, Some(route.clone()), &object, work),
+                    Err(source) => refused.push(Refused::Fabric {
+                        route: route.as_str().into(),
+                        source,
                     }),
                 }
             }
@@ -93,34 +98,29 @@ impl NatsConnector {
 
     fn add(
         &mut self,
-        broker: &Arc<str>,
         approach: &Arc<Approach>,
         number: usize,
-        fabric: &Arc<dyn Fabric>,
+        route: Option<RouteId>,
+        object: &str,
         work: Work,
     ) {
-        let route = work.route();
+        let broker: Arc<str> = (*approach.broker.name).into();
+        let object = format!("broker {broker:?}{object}");
         let seat = Seat {
-            fabric: Arc::clone(fabric),
-            route: route.clone(),
             metrics: Arc::clone(&approach.metrics),
             drain: self.drain,
             alone: true,
         };
         let approach = Arc::clone(approach);
         let run: Start = match work {
-            Work::Nothing(role) => start(approach, number, seat, role),
-            Work::Read(role) => start(approach, number, seat, role),
-            Work::Consume(role) => start(approach, number, seat, *role),
-            Work::Watch(role) => start(approach, number, seat, role),
-            Work::Write(role) => start(approach, number, seat, role),
-            Work::Errands(role) => start(approach, number, seat, role),
+            Work::Nothing(role) => start(approach, number, object, seat, role),
+            Work::Subscribe(role) => start(approach, number, object, seat, *role),
+            Work::Consume(role) => start(approach, number, object, seat, *role),
+            Work::Watch(role) => start(approach, number, object, seat, *role),
+            Work::Publish(role) => start(approach, number, object, seat, *role),
+            Work::Request(role) => start(approach, number, object, seat, *role),
         };
-        self.links.push(Task {
-            broker: Arc::clone(broker),
-            route,
-            run,
-        });
+        self.links.push(Task { broker, route, run });
     }
 
     /// Counters and state of every broker, by name. They outlive the connector.
@@ -143,8 +143,7 @@ impl NatsConnector {
         // A little more than the links give themselves, so that they say goodbye.
         let mut scope = Scope::new(&stop, drain + Duration::from_secs(3));
         for link in links {
-            let route = link.route.as_ref();
-            let route = route.map(|(route, _)| tracing::field::display(route));
+            let route = link.route.as_ref().map(tracing::field::display);
             let span = error_span!("broker", broker = %link.broker, route);
             (link.run)(&mut scope, span);
         }
@@ -164,10 +163,36 @@ impl NatsConnector {
     }
 }
 
-fn start<R: Role>(approach: Arc<Approach>, number: usize, seat: Seat, role: R) -> Start {
+fn describe_origin(origin: &Origin) -> String {
+    match origin {
+        Origin::Subject(from) => format!(", subject {:?}", from.subject.as_str()),
+        Origin::Stream(from) => format!(", stream {:?}, consumer {:?}", from.stream, from.consumer),
+        Origin::Bucket { bucket, .. } => format!(", bucket {bucket:?}"),
+    }
+}
+
+fn describe_target(target: &Target) -> String {
+    match target {
+        Target::Stream(StreamTarget {
+            stream: Some(stream),
+            ..
+        }) => format!(", stream {stream:?}"),
+        Target::Put { bucket } | Target::Get { bucket } => format!(", bucket {bucket:?}"),
+        Target::Stream(_) | Target::Subject | Target::Ask(_) => String::new(),
+    }
+}
+
+fn start<R: Role>(
+    approach: Arc<Approach>,
+    number: usize,
+    object: String,
+    seat: Seat,
+    role: R,
+) -> Start {
     let link = Link {
         approach,
         number,
+        object,
         seat,
         role,
     };

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_bridge::{Backoff, Reach};
+use weida_bridge::{Backoff, ConnectionState};
 
 use super::approach::Approach;
 use super::end::End;
-use super::role::{Role, Seat};
+use super::role::{Connect, Role, Seat};
 use crate::metrics::{BrokerState, BrokerStatus, Ended};
 
 /// A connection that held for so long was a good one, and the next one is due soon.
@@ -23,6 +23,8 @@ pub(super) struct Link<R> {
     pub(super) approach: Arc<Approach>,
     /// Which of the broker's connections this is.
     pub(super) number: usize,
+    /// Names the broker and the subject, stream or bucket, for the route's status.
+    pub(super) object: String,
     pub(super) seat: Seat,
     pub(super) role: R,
 }
@@ -64,21 +66,20 @@ impl<R: Role> Link<R> {
                 never = self.role.idle() => match never {},
             }
         }
-        self.seat.say(Reach::Away(End::SHUTDOWN.why));
     }
 
     async fn connect_and_serve(&mut self, stop: &CancellationToken) -> End {
         let dialled = tokio::select! {
             biased;
             () = stop.cancelled() => return End::SHUTDOWN,
-            dialled = self.approach.dial() => dialled,
+            dialled = self.approach.dial::<R::Connection>() => dialled,
             never = self.role.idle() => match never {},
         };
-        let (mut wire, addr) = match dialled {
+        let (connection, addr) = match dialled {
             Ok(opened) => opened,
             Err(end) => return end,
         };
-        let version = wire.facts.version.clone();
+        let version = connection.facts().version.clone();
         info!(%addr, %version, "connected");
         self.seat.metrics.connects.add(1);
         let status = BrokerStatus {
@@ -98,13 +99,14 @@ impl<R: Role> Link<R> {
         let end = tokio::select! {
             biased;
             () = asked_again => End::ASKED,
-            end = self.role.serve(&mut wire, &self.seat, stop) => end,
+            end = self.role.serve(connection, &self.seat, stop) => end,
         };
+        // Before the messages in flight are completed, so that the route does not resend them yet.
+        self.report(&end);
+        self.role.disconnected(&end, &self.seat);
         if end.ended == Ended::LameDuck {
             self.approach.leave(&addr);
         }
-        // What was written last (acknowledgements above all) is with the system before the connection is let go.
-        wire.line.flush().await;
         end
     }
 
@@ -126,9 +128,22 @@ impl<R: Role> Link<R> {
             version: None,
         };
         self.seat.metrics.set_status(self.number, status);
-        self.seat.say(match end.broken {
-            true => Reach::Broken(why),
-            false => Reach::Away(why),
+        self.report(end);
+    }
+
+    /// Reports to the route that its connection is down.
+    fn report(&self, end: &End) {
+        if end.ended == Ended::Shutdown {
+            return;
+        }
+        let (why, object) = (end.why, &self.object);
+        let reason = match &end.detail {
+            Some(detail) => format!("{why}: {detail} ({object})"),
+            None => format!("{why} ({object})"),
+        };
+        self.role.set_state(match end.broken {
+            true => ConnectionState::Failed(reason.into()),
+            false => ConnectionState::Reconnecting(reason.into()),
         });
     }
 }

@@ -14,8 +14,6 @@ pub(crate) enum Notice {
     },
     /// It will close soon: time to go elsewhere.
     LameDuck,
-    /// A message was lost in front of us, because one of our readers was too slow.
-    SlowReader,
     /// Anything else.
     Other(Box<str>),
 }
@@ -63,18 +61,24 @@ fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     None
 }
 
-fn unescape(text: &str) -> String {
+/// Reverses Go's `%q` for the characters that a subject can contain.
+fn unescape(mut text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut escaped = false;
-    for char in text.chars() {
-        if char == '\\' && !escaped {
-            escaped = true;
-        } else {
-            out.push(char);
-            escaped = false;
-        }
+    while let Some((before, escape)) = text.split_once('\\') {
+        out.push_str(before);
+        let mut chars = escape.chars();
+        let (kind, rest) = (chars.next(), chars.as_str());
+        let digits = match kind {
+            Some('u') => 4,
+            Some('U') => 8,
+            _ => 0,
+        };
+        let (code, rest) = rest.split_at_checked(digits).unwrap_or(("", rest));
+        let code = u32::from_str_radix(code, 16).ok();
+        out.extend(code.and_then(char::from_u32).or(kind));
+        text = rest;
     }
-    out
+    out + text
 }
 
 #[cfg(test)]
@@ -104,6 +108,10 @@ mod tests {
             (
                 r#"Permissions Violation for Publish to "a\"\\b""#,
                 Notice::MayNotPublish(r#"a"\b"#.into()),
+            ),
+            (
+                r#"Permissions Violation for Publish to "a\u00a0b""#,
+                Notice::MayNotPublish("a\u{a0}b".into()),
             ),
             ("Slow Consumer", Notice::Other("Slow Consumer".into())),
             (

@@ -9,24 +9,42 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::{Claim, Direction, Fabric, Reach, RouteId};
+use weida_bridge::{Claim, ConnectionState};
 
+use super::config::{Broker, BrokerAddr};
+use super::connection::{Connection, Event};
 use super::end::End;
 use super::notice::Notice;
-use super::wire::{Heard, Line, Wire};
+use super::wire::{Facts, Heard, Line, Wire};
+use crate::codec::MessageRef;
 use crate::metrics::{BrokerMetrics, Ended};
 
 /// How long a complaint may come after the answer behind it.
-pub(crate) const COMPLAINTS_BEHIND: Duration = Duration::from_millis(5);
+const COMPLAINTS_BEHIND: Duration = Duration::from_millis(5);
 /// After this a server that cannot answer us has nothing against what we asked for.
 const NO_COMPLAINT: Duration = Duration::from_millis(250);
 
+/// A kind of connection to a server.
+pub(crate) trait Connect: Send + Sized {
+    /// Connects to one address and logs in.
+    fn open(
+        broker: &Broker,
+        addr: &BrokerAddr,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> impl Future<Output = Result<Self, End>> + Send;
+
+    /// Returns what the server reported about itself.
+    fn facts(&self) -> &Facts;
+}
+
 /// What the connections of one link are for.
 pub(crate) trait Role: Send + 'static {
+    type Connection: Connect;
+
     /// Serves until the connection ends; after `stop` until what is on its way is finished, or its time is over.
     fn serve(
         &mut self,
-        wire: &mut Wire,
+        connection: Self::Connection,
         seat: &Seat,
         stop: &CancellationToken,
     ) -> impl Future<Output = End> + Send;
@@ -34,13 +52,19 @@ pub(crate) trait Role: Send + 'static {
     /// Goes on with what needs no connection.
     ///
     /// Dropped and called again as often as there is none.
-    fn idle(&mut self) -> impl Future<Output = Infallible> + Send;
+    fn idle(&mut self) -> impl Future<Output = Infallible> + Send {
+        pending()
+    }
+
+    /// Reports the connection's state to the route.
+    fn set_state(&self, state: ConnectionState);
+
+    /// Completes the work of a connection that has ended, also if `serve` was cancelled.
+    fn disconnected(&mut self, _end: &End, _seat: &Seat) {}
 }
 
 /// Where a role sits: how it is heard above.
 pub(crate) struct Seat {
-    pub(super) fabric: Arc<dyn Fabric>,
-    pub(super) route: Option<(RouteId, Direction)>,
     pub(crate) metrics: Arc<BrokerMetrics>,
     /// How long a role may finish what is on its way after its stop.
     pub(crate) drain: Duration,
@@ -49,57 +73,82 @@ pub(crate) struct Seat {
 }
 
 impl Seat {
-    /// Messages can go and come.
-    pub(crate) fn here(&self) {
-        self.say(Reach::Here);
-    }
-
-    pub(super) fn say(&self, reach: Reach) {
-        if let Some((route, end)) = &self.route {
-            self.fabric.reach(route, *end, reach);
-        }
-    }
-
-    /// Counts what a connection said. What only the route can judge comes back.
-    pub(crate) fn judge(&self, line: &Line, heard: Heard) -> Result<Option<Heard>, End> {
-        match &heard {
-            Heard::Ended => return Err(End::LOST),
-            // How many messages a slow reader lost is counted by the route that has it.
-            Heard::Echo(_) | Heard::NoEcho | Heard::Notice(Notice::SlowReader) => {}
-            Heard::Notice(Notice::LameDuck) => {
+    /// Counts and logs a notice. Fails if the server is shutting down and another one is known.
+    pub(crate) fn record(&self, notice: &Notice) -> Result<(), End> {
+        match notice {
+            Notice::LameDuck => {
                 self.metrics.lame_duck.add(1);
                 if !self.alone {
                     return Err(End::LAME_DUCK);
                 }
                 warn!("server is in lame duck mode and no other server is known");
-                return Ok(None);
             }
-            Heard::Notice(Notice::MayNotPublish(subject)) => {
+            Notice::MayNotPublish(subject) => {
                 self.metrics.denied.add(1);
                 warn!(subject = ?Claim(subject), "publish permission denied");
-                line.deny(subject);
             }
-            Heard::Notice(Notice::MayNotSubscribe { subject, queue }) => {
+            Notice::MayNotSubscribe { subject, queue } => {
                 self.metrics.denied.add(1);
                 warn!(%subject, ?queue, "subscribe permission denied");
             }
-            Heard::Notice(Notice::Other(text)) => {
+            Notice::Other(text) => {
                 self.metrics.server_errors.add(1);
                 debug!(text = ?Claim(text), "server reported an error");
-                return Ok(None);
             }
         }
-        Ok(Some(heard))
+        Ok(())
+    }
+
+    /// Waits until the server has processed everything written so far, and passes the messages
+    /// that arrive until then to `on_message`. Fails if the server denies a subscription.
+    pub(crate) async fn ping(
+        &self,
+        connection: &mut Connection,
+        mut on_message: impl FnMut(MessageRef<'_>),
+    ) -> Result<(), End> {
+        let (ping, within) = (connection.ping(), connection.answer_timeout);
+        let answered = timeout(within, async {
+            loop {
+                match connection.next_event()? {
+                    None => connection.exchange().await?,
+                    Some(Event::Message(message)) => on_message(message),
+                    Some(Event::Pong(pong)) if pong == ping => return Ok(()),
+                    Some(Event::Pong(_)) => {}
+                    Some(Event::Notice(notice)) => {
+                        // A server in lame duck mode still answers, and closes the connection later.
+                        let _: Result<(), End> = self.record(&notice);
+                        if let Notice::MayNotSubscribe { subject, .. } = notice {
+                            return Err(may_not_read(&subject));
+                        }
+                    }
+                }
+            }
+        });
+        answered.await.unwrap_or(Err(End::SILENT))
+    }
+
+    /// Counts what a connection said. What only the route can judge comes back.
+    pub(crate) fn judge(&self, line: &Line, heard: Heard) -> Result<Heard, End> {
+        match &heard {
+            Heard::Ended => return Err(End::LOST),
+            Heard::Echo | Heard::NoEcho => {}
+            Heard::Notice(notice) => {
+                self.record(notice)?;
+                if let Notice::MayNotPublish(subject) = notice {
+                    line.deny(subject);
+                }
+            }
+        }
+        Ok(heard)
     }
 
     /// Waits until the server has judged everything that was written before.
     pub(crate) async fn round_trip(&self, wire: &mut Wire) -> Result<(), End> {
         let (within, silence) = match wire.facts.inbox {
             true => {
-                let asked = wire.line.ask_echo(0).await;
+                let asked = wire.line.ask_echo().await;
                 asked.map_err(|_gone| End::LOST)?;
-                let silence = End::new(Ended::Silent, "the server did not respond in time");
-                (wire.line.answer_timeout(), Err(silence))
+                (wire.line.answer_timeout(), Err(End::SILENT))
             }
             // We cannot hear ourselves, only complaints.
             false => (NO_COMPLAINT, Ok(())),
@@ -107,11 +156,11 @@ impl Seat {
         let answered = timeout(within, async {
             loop {
                 match self.judge(&wire.line, wire.watch.next().await)? {
-                    Some(Heard::Echo(_) | Heard::NoEcho) => return Ok(()),
-                    Some(Heard::Notice(Notice::MayNotSubscribe { subject, .. })) => {
+                    Heard::Echo | Heard::NoEcho => return Ok(()),
+                    Heard::Notice(Notice::MayNotSubscribe { subject, .. }) => {
                         return Err(may_not_read(&subject));
                     }
-                    Some(Heard::Notice(_) | Heard::Ended) | None => {}
+                    Heard::Notice(_) | Heard::Ended => {}
                 }
             }
         });
@@ -139,7 +188,7 @@ impl Seat {
             tokio::select! {
                 biased;
                 heard = wire.watch.next() => {
-                    if let Some(Heard::Notice(Notice::MayNotSubscribe { subject, .. })) =
+                    if let Heard::Notice(Notice::MayNotSubscribe { subject, .. }) =
                         self.judge(&wire.line, heard)?
                     {
                         return Err(may_not_read(&subject));

@@ -12,6 +12,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde::Deserialize;
+use tracing::warn;
 use zeroize::Zeroizing;
 
 use super::config::{BrokerTls, Secret};
@@ -41,8 +42,23 @@ impl Secret {
     }
 }
 
+/// Says when a user token ends within the day; afterwards the server refuses us.
+pub(super) fn warn_of_end(broker: &str, credentials: &str) {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let now = now.map_or(0, |since| since.as_secs());
+    if let Some(ends) = expiry(credentials)
+        && ends < now.saturating_add(24 * 3600)
+    {
+        let left_secs = ends.saturating_sub(now);
+        warn!(
+            broker,
+            left_secs, "user JWT in the credentials file expires soon"
+        );
+    }
+}
+
 /// When the user token of a credentials file ends, in seconds since 1970. Read for a warning, proved by nobody here.
-pub(super) fn expiry(credentials: &str) -> Option<u64> {
+fn expiry(credentials: &str) -> Option<u64> {
     #[derive(Deserialize)]
     struct Claims {
         exp: Option<u64>,

@@ -1,4 +1,4 @@
-//! One connection, from dial to end. Here and below is everything that names a type of async-nats.
+//! One connection of async-nats, from dial to end.
 //!
 //! What the library does by itself is taken from it here, because it does it in silence [nats 1]:
 //!
@@ -8,7 +8,6 @@
 //! | `flush` means that bytes were written | a message to ourselves is a round trip |
 //! | errors and announcements go through a lossy queue | they are read at once; what is lost is counted; nothing is decided by their absence |
 //! | a subscription the server refuses is silent | the server's words are matched with our subjects |
-//! | a reader that is too slow loses messages | counted: what the connection read less what its readers did |
 //! | a subscription that is left is forgotten before the server knows | nobody leaves before nothing is on its way any more |
 //!
 //! One thing stays: a message with a malformed header block ends the connection (named loss N16). Every route has a
@@ -27,7 +26,7 @@ use async_nats::{
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 pub(crate) use self::line::{Line, Outgoing, Unsent};
@@ -36,12 +35,13 @@ pub(crate) use self::reader::{Incoming, Reader, Unreadable};
 use super::config::{Auth, Broker, BrokerAddr};
 use super::end::End;
 use super::notice::Notice;
-use super::secrets::{client_config, expiry};
+use super::role::Connect;
+use super::secrets::{client_config, warn_of_end};
 use crate::error::SecretError;
 use crate::metrics::{BrokerMetrics, Ended};
 
 /// Messages that one subscription may have in front of its reader, which does nothing but read.
-pub(crate) const READER_MESSAGES: usize = 4096;
+const READER_MESSAGES: usize = 4096;
 /// Messages between a route and the socket.
 const WRITER_MESSAGES: usize = 1024;
 /// Announcements and errors that wait to be heard.
@@ -65,18 +65,15 @@ pub(crate) struct Facts {
     pub(crate) others: Vec<String>,
     /// It lets us receive answers.
     pub(crate) inbox: bool,
-    /// It lets us write to ourselves, so that a round trip can be seen.
-    pub(crate) echo: bool,
 }
 
 impl Facts {
-    fn new(info: ServerInfo) -> Self {
+    pub(super) fn new(info: ServerInfo) -> Self {
         Self {
             version: info.version.into(),
             cluster: info.cluster.map(Into::into),
             others: info.connect_urls,
             inbox: true,
-            echo: false,
         }
     }
 
@@ -88,39 +85,21 @@ impl Facts {
     }
 }
 
-impl Wire {
-    /// Dials one address and logs in.
-    pub(super) async fn open(
-        broker: &Broker,
-        addr: &BrokerAddr,
-        metrics: &Arc<BrokerMetrics>,
-    ) -> Result<Self, End> {
-        let opened = timeout(broker.connect_timeout, Self::dial(broker, addr, metrics)).await;
-        opened.unwrap_or(Err(End::new(
-            Ended::Unreachable,
-            "the server did not respond within connect_timeout",
-        )))
-    }
-
-    async fn dial(
+impl Connect for Wire {
+    async fn open(
         broker: &Broker,
         addr: &BrokerAddr,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, End> {
         let (sender, notices) = mpsc::channel(NOTICES);
-        let options = options(broker, addr, sender, Arc::clone(metrics)).map_err(|error| {
-            let source = std::error::Error::source(&error).map(ToString::to_string);
-            warn!(%error, source, "failed to load credentials or TLS files");
-            End::broken(Ended::Tls, "cannot load the credentials or TLS files")
-        })?;
+        let options = options(broker, addr, sender, Arc::clone(metrics))?;
         // What the library names "connect" ends with the answer to a ping: the login was taken.
         // In a task of its own: the library panics at some first lines, and that ends this dial and nothing else.
         let address = addr.to_string();
         let mut dialling = JoinSet::new();
         dialling.spawn(async move { options.connect(address).await });
         let Some(Ok(connected)) = dialling.join_next().await else {
-            let why = "the peer at this address is not a NATS server";
-            return Err(End::new(Ended::Handshake, why));
+            return Err(End::NOT_NATS);
         };
         let client = connected.map_err(refused)?;
         // The pool that the library would come back to. It dials once, finds nobody, and ends everything it has open.
@@ -128,10 +107,7 @@ impl Wire {
         forgotten.map_err(|_gone| End::LOST)?;
         let info = client.server_info();
         if !info.headers {
-            return Err(End::broken(
-                Ended::Unfit,
-                "the server does not support message headers",
-            ));
+            return Err(End::NO_HEADERS);
         }
         let facts = Facts::new(info);
         let echo_subject = client.new_inbox();
@@ -143,7 +119,6 @@ impl Wire {
                 echo,
                 echo_subject: echo_subject.into(),
                 notices,
-                echoes: 0,
             },
             facts,
         };
@@ -151,14 +126,19 @@ impl Wire {
         Ok(wire)
     }
 
+    fn facts(&self) -> &Facts {
+        &self.facts
+    }
+}
+
+impl Wire {
     /// A round trip, which also shows whether the server lets us have answers at all.
     async fn greet(&mut self, metrics: &BrokerMetrics) -> Result<(), End> {
         let begun = Instant::now();
-        self.line.ask_echo(0).await.map_err(|_gone| End::LOST)?;
+        self.line.ask_echo().await.map_err(|_gone| End::LOST)?;
         loop {
             match self.watch.next().await {
-                Heard::Echo(_) => {
-                    self.facts.echo = true;
+                Heard::Echo => {
                     metrics.answered(begun.elapsed());
                     return Ok(());
                 }
@@ -187,7 +167,6 @@ fn options(
     let hear = move |event: Event| {
         let notice = match event {
             Event::LameDuckMode => Some(Notice::LameDuck),
-            Event::SlowConsumer(_) => Some(Notice::SlowReader),
             Event::ServerError(ServerError::Other(text)) => Some(Notice::of_error(&text)),
             Event::ServerError(error) => Some(Notice::Other(error.to_string().into())),
             _ => None,
@@ -247,33 +226,13 @@ fn options(
     })
 }
 
-/// Says when a user token ends within the day; afterwards the server refuses us.
-fn warn_of_end(broker: &str, credentials: &str) {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let now = now.map_or(0, |since| since.as_secs());
-    if let Some(ends) = expiry(credentials)
-        && ends < now.saturating_add(24 * 3600)
-    {
-        let left_secs = ends.saturating_sub(now);
-        warn!(
-            broker,
-            left_secs, "user JWT in the credentials file expires soon"
-        );
-    }
-}
-
 fn refused(error: async_nats::ConnectError) -> End {
     let detail = std::error::Error::source(&error).map_or_else(String::new, ToString::to_string);
     let says = |word| detail.to_ascii_lowercase().contains(word);
     let end = match error.kind() {
-        ConnectErrorKind::AuthorizationViolation => {
-            End::broken(Ended::Refused, "the server rejected the credentials")
-        }
-        ConnectErrorKind::Authentication => End::broken(
-            Ended::Refused,
-            "the nkey seed or credentials file is invalid",
-        ),
-        ConnectErrorKind::Tls => End::new(Ended::Tls, "the TLS handshake with the server failed"),
+        ConnectErrorKind::AuthorizationViolation => End::BAD_LOGIN,
+        ConnectErrorKind::Authentication => End::BAD_SEED,
+        ConnectErrorKind::Tls => End::TLS,
         ConnectErrorKind::Dns => {
             End::new(Ended::Unreachable, "cannot resolve the server's host name")
         }
@@ -283,14 +242,10 @@ fn refused(error: async_nats::ConnectError) -> End {
         ),
         ConnectErrorKind::Io if says("authentication") => {
             // `User Authentication Expired` and its like come as text.
-            End::broken(Ended::Refused, "the server rejected the credentials")
+            End::BAD_LOGIN
         }
-        ConnectErrorKind::Io if says("certificate") || says("tls") => {
-            End::new(Ended::Tls, "the TLS handshake with the server failed")
-        }
-        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => {
-            End::new(Ended::Unreachable, "the server cannot be reached")
-        }
+        ConnectErrorKind::Io if says("certificate") || says("tls") => End::TLS,
+        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => End::UNREACHABLE,
         ConnectErrorKind::ServerParse => End::broken(Ended::Unreachable, "invalid server address"),
     };
     end.saying(&detail)
@@ -301,8 +256,6 @@ pub(crate) struct Watch {
     echo: Subscriber,
     echo_subject: Box<str>,
     notices: mpsc::Receiver<Notice>,
-    /// Messages to ourselves that came back.
-    echoes: u64,
 }
 
 /// Something that a connection said.
@@ -311,7 +264,7 @@ pub(crate) enum Heard {
     /// An error or announcement of the server.
     Notice(Notice),
     /// Our own message came back: the server has read everything before it.
-    Echo(u64),
+    Echo,
     /// The server does not let us write to ourselves.
     NoEcho,
     /// The connection is over.
@@ -319,11 +272,6 @@ pub(crate) enum Heard {
 }
 
 impl Watch {
-    /// Messages to ourselves that came back.
-    pub(crate) const fn echoes(&self) -> u64 {
-        self.echoes
-    }
-
     /// What comes next; notices first, for they were said before.
     ///
     /// Cancel safe.
@@ -335,11 +283,7 @@ impl Watch {
                 notice => Heard::Notice(notice),
             },
             echoed = self.echo.next() => match echoed {
-                Some(message) => {
-                    self.echoes += 1;
-                    let number = std::str::from_utf8(&message.payload).ok();
-                    Heard::Echo(number.and_then(|it| it.parse().ok()).unwrap_or(0))
-                }
+                Some(_) => Heard::Echo,
                 None => Heard::Ended,
             },
         }

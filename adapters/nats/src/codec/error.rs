@@ -72,12 +72,6 @@ pub enum BadHeaders {
     /// A value with a line end, which would begin a header of its own.
     #[error("header value contains a line break")]
     Value,
-    /// More headers than are taken.
-    #[error("more than {max} headers")]
-    TooMany {
-        /// The bound.
-        max: usize,
-    },
     /// A longer block than is taken.
     #[error("header block exceeds {max_bytes} bytes")]
     TooLong {

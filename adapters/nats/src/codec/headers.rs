@@ -4,10 +4,10 @@
 //! NATS/1.0[ STATUS[ DESCRIPTION]]\r\n  (NAME:[ ]VALUE\r\n)*  \r\n
 //! ```
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use super::error::BadHeaders;
-use super::limits::{MAX_HEADER_BYTES, MAX_HEADER_ENTRIES};
+use super::limits::MAX_HEADER_BYTES;
 
 const VERSION: &[u8] = b"NATS/1.0";
 /// Room that is made with the first header.
@@ -36,17 +36,12 @@ impl Headers {
     ///
     /// # Errors
     ///
-    /// [`BadHeaders`] for a name or value that would become something else on the wire, and past 128 headers or 64 KiB. The
+    /// [`BadHeaders`] for a name or value that would become something else on the wire, and past 256 KiB. The
     /// headers are unchanged then.
     pub fn push(&mut self, name: &str, value: &str) -> Result<(), BadHeaders> {
         check_name(name.as_bytes())?;
         if memchr::memchr2(b'\r', b'\n', value.as_bytes()).is_some() {
             return Err(BadHeaders::Value);
-        }
-        if self.entries.len() >= MAX_HEADER_ENTRIES {
-            return Err(BadHeaders::TooMany {
-                max: MAX_HEADER_ENTRIES,
-            });
         }
         let line = name.len().saturating_add(value.len()).saturating_add(4);
         let bytes = self.lines.len().saturating_add(line);
@@ -61,6 +56,13 @@ impl Headers {
         self.lines.extend([name, ": ", value, "\r\n"]);
         self.entries.push((name.len(), value.len()));
         Ok(())
+    }
+
+    /// Keeps only the first `count` headers, and the allocations.
+    pub fn truncate(&mut self, count: usize) {
+        self.entries.truncate(count);
+        let line = |(name, value): &(usize, usize)| name.saturating_add(*value).saturating_add(4);
+        self.lines.truncate(self.entries.iter().map(line).sum());
     }
 
     /// The first value of exactly this name.
@@ -105,11 +107,14 @@ impl Headers {
     #[must_use]
     pub fn to_block(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.lines.len().saturating_add(FRAME_BYTES));
-        out.put_slice(VERSION);
-        out.put_slice(b"\r\n");
-        out.put_slice(self.lines.as_bytes());
-        out.put_slice(b"\r\n");
+        self.encode(&mut out);
         out.freeze()
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(b"NATS/1.0\r\n");
+        out.extend_from_slice(self.lines.as_bytes());
+        out.extend_from_slice(b"\r\n");
     }
 }
 
@@ -269,11 +274,11 @@ mod tests {
         ] {
             assert_eq!(HeaderBlock::parse(block), Err(why), "{block:?}");
         }
-        let many = "a: b\r\n".repeat(10_000);
+        let many = "a: b\r\n".repeat(50_000);
         let block = format!("NATS/1.0\r\n{many}\r\n");
         assert!(matches!(
             HeaderBlock::parse(block.as_bytes()),
-            Err(BadHeaders::TooMany { .. })
+            Err(BadHeaders::TooLong { .. })
         ));
     }
 

@@ -22,8 +22,6 @@ impl Default for Limits {
 }
 
 /// Longest header block that is read or written.
-pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
-/// Most entries of a header block.
-pub(super) const MAX_HEADER_ENTRIES: usize = 128;
+pub(super) const MAX_HEADER_BYTES: usize = 256 << 10;
 /// Longest subject, queue group or subscription id. A control line holds several.
 pub(super) const MAX_WORD_BYTES: usize = (4 << 10) - 64;

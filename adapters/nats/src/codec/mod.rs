@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`decoder`](Decoder) | the incremental decoder: an operation, "need more", or a [`Violation`] |
 //! | `client`, `server` | what a client says ([`ClientOp`]), what a server says ([`ServerOp`]) |
+//! | `borrowed` | [`MessageRef`], [`PublishRef`]: messages without allocation |
 //! | `words` | [`Subject`], [`QueueGroup`], [`Sid`]: text that cannot break a line |
 //! | `subject` | wildcards: what matches what, and what overlaps |
 //! | `headers` | [`Headers`], the block in front of a payload |
@@ -20,6 +21,7 @@
     clippy::cast_possible_truncation
 )]
 
+mod borrowed;
 mod client;
 mod decoder;
 mod error;
@@ -32,6 +34,7 @@ mod server;
 mod subject;
 mod words;
 
+pub use self::borrowed::{MessageRef, PublishRef};
 pub use self::client::{ClientOp, Publish};
 pub use self::decoder::{Decoded, Decoder, Op};
 pub use self::error::{BadHeaders, BadWord, Violation};

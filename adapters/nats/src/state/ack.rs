@@ -5,8 +5,6 @@
 //! $JS.ACK.DOMAIN.ACCOUNT.   STREAM.CONSUMER.DELIVERED.STREAM_SEQ.CONSUMER_SEQ.TIMESTAMP.PENDING[.RANDOM]
 //! ```
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
 use crate::codec::Subject;
@@ -76,28 +74,27 @@ impl AckAddress {
     }
 }
 
-/// What a consumer is told about a message.
+/// The kinds of acknowledgement that a consumer accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ack {
-    /// It is done.
-    Done,
-    /// Not now: again after this time.
-    Later(Duration),
-    /// Never again.
-    Never,
-    /// It is still being worked on.
+pub(crate) enum AckKind {
+    /// The message is processed.
+    Ack,
+    /// Redeliver the message now.
+    Nak,
+    /// Never redeliver the message.
+    Term,
+    /// Restart the message's `ack_wait`.
     Progress,
 }
 
-impl Ack {
-    pub(crate) fn to_payload(self) -> Bytes {
-        match self {
-            Self::Done => Bytes::from_static(b"+ACK"),
-            Self::Later(Duration::ZERO) => Bytes::from_static(b"-NAK"),
-            Self::Later(after) => format!("-NAK {{\"delay\": {}}}", after.as_nanos()).into(),
-            Self::Never => Bytes::from_static(b"+TERM"),
-            Self::Progress => Bytes::from_static(b"+WPI"),
-        }
+impl AckKind {
+    pub(crate) const fn to_payload(self) -> Bytes {
+        Bytes::from_static(match self {
+            Self::Ack => b"+ACK",
+            Self::Nak => b"-NAK",
+            Self::Term => b"+TERM",
+            Self::Progress => b"+WPI",
+        })
     }
 }
 
@@ -141,22 +138,6 @@ mod tests {
             "$JS.ACK.a.b.c.d.e.f.g.h.i.j.k.l",
         ] {
             assert_eq!(AckAddress::parse(reply), Err(BadAckAddress), "{reply}");
-        }
-    }
-
-    #[test]
-    fn what_a_consumer_is_told_is_what_servers_read() {
-        for (ack, payload) in [
-            (Ack::Done, "+ACK"),
-            (Ack::Later(Duration::ZERO), "-NAK"),
-            (
-                Ack::Later(Duration::from_secs(1)),
-                "-NAK {\"delay\": 1000000000}",
-            ),
-            (Ack::Never, "+TERM"),
-            (Ack::Progress, "+WPI"),
-        ] {
-            assert_eq!(ack.to_payload(), payload);
         }
     }
 }

@@ -4,15 +4,18 @@
 //! | --- | --- |
 //! | `pull` | how many messages are asked of a consumer, and when it has gone silent |
 //! | `ack` | the address under which a message of a stream is acknowledged, and what is said there |
-//! | `hand` | what a route has of its consumer, until its acknowledgement is answered |
-//! | `again` | what a consumer should send again, and what it has given up |
+//! | `pending` | the messages of a consumer, until the server has confirmed their acknowledgement |
+//! | `recovery` | waiting for messages that an earlier connection left unacknowledged |
+//! | `window` | when publishes to a stream can be pipelined without risking their order |
 
 mod ack;
-mod again;
-mod hand;
+mod pending;
 mod pull;
+mod recovery;
+mod window;
 
-pub(crate) use ack::{Ack, AckAddress};
-pub(crate) use again::Again;
-pub(crate) use hand::{Hand, Word};
+pub(crate) use ack::{AckAddress, AckKind};
+pub(crate) use pending::PendingAcks;
 pub(crate) use pull::{Ask, Pull, PullTerms, Verdict};
+pub(crate) use recovery::{ConsumerState, Recovery};
+pub(crate) use window::{PublishWindow, Room, Stall};

@@ -6,6 +6,7 @@
 )]
 
 mod server;
+mod streams;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +16,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, DropCause, Envelope, Fabric, MemoryFabric, Outcome, Pattern,
-    RetainPolicy, Route, RouteId, Template, WEIDA,
+    AckOn, DeliveryClass, DropCause, Envelope, MemoryFabric, Outcome, Pattern, Route, RouteId,
+    Template, Topic, WEIDA,
 };
-use weida_core::Topic;
 use weida_nats::NATS;
 use weida_nats::client::{
     Answers, Broker, BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin,
-    StreamTarget, SubjectOrigin, Target,
+    SubjectOrigin, Target,
 };
 use weida_nats::codec::{ClientOp, Json, ServerOp, Subject};
 use weida_nats::metrics::BrokerMetrics;
@@ -31,32 +31,27 @@ use weida_testkit::eventually;
 use server::{INFO, PATIENCE, Server};
 
 struct World {
+    /// Runs the routes.
+    _fabric: MemoryFabric,
     metrics: Arc<BrokerMetrics>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
 fn route(id: &str, pattern: Pattern) -> Route {
-    let direction = pattern.direction();
-    let space = match direction {
-        Direction::Ingress => WEIDA,
-        Direction::Egress => NATS,
+    let space = match pattern {
+        Pattern::Push | Pattern::Publish | Pattern::Request => WEIDA,
+        _ => NATS,
     };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
         delivery: DeliveryClass::AtMostOnce,
         ack_on: match pattern {
             Pattern::Request | Pattern::Reply => AckOn::Reply,
             _ => AckOn::Receipt,
         },
-        topic: Template::identity(&space),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
         timeout: Some(Duration::from_secs(60)),
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::identity(&space))
     }
 }
 
@@ -65,13 +60,12 @@ fn reads(id: &str, pattern: Pattern) -> BrokerSource {
         route: route(id, pattern),
         broker: "n".into(),
         from: Origin::Subject(SubjectOrigin::new(Subject::parse("a.>").unwrap())),
-        drop_meta: Default::default(),
     }
 }
 
-fn envelope(route: &str, topic: &str) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
-    Envelope::new(RouteId::new(route), topic, Bytes::from("x"), Instant::now())
+fn envelope(topic: &str) -> Envelope {
+    let topic = Topic::new(&WEIDA, topic);
+    Envelope::new(topic, Bytes::from("x"), Instant::now())
 }
 
 impl World {
@@ -83,19 +77,29 @@ impl World {
     ) -> Self {
         let mut broker = Broker::new("n", server.url().parse().unwrap());
         broker.answer_timeout = Duration::from_secs(30);
+        Self::start_at(broker, fabric, sources, sinks)
+    }
+
+    fn start_at(
+        broker: Broker,
+        fabric: MemoryFabric,
+        sources: Vec<BrokerSource>,
+        sinks: Vec<BrokerSink>,
+    ) -> Self {
         let config = ConnectorConfig {
             brokers: vec![broker],
             sources,
             sinks,
             drain_timeout: Duration::from_secs(1),
         };
-        let connector = NatsConnector::new(config, Arc::new(fabric)).unwrap();
+        let connector = NatsConnector::new(config, Arc::new(fabric.clone())).unwrap();
         let metrics = Arc::clone(&connector.metrics()[0].1);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let stopped = stop.clone();
         tasks.spawn(async move { connector.run(stopped).await.unwrap() });
         Self {
+            _fabric: fabric,
             metrics,
             stop,
             tasks,
@@ -151,14 +155,14 @@ async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
     world.stop().await;
 }
 
-/// Faster than anybody reads: what found no room between the socket and the route is counted, every one. [nats 1]
+/// Faster than anybody reads: what found no room in front of the route is counted, every one. [nats 1]
 #[tokio::test]
 async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
     const MESSAGES: u64 = 100_000;
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let ledger = fabric.ledger(&RouteId::new("in")).unwrap();
+    probe.stall();
     let source = reads("in", Pattern::Push);
     let world = World::start(&server, fabric, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
@@ -166,15 +170,14 @@ async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
     let one = server::message("a.b", &sid, None, b"x");
     peer.write_at_once(&one.repeat(MESSAGES as usize));
     let _serves = peer.serve_in_background();
-    let lost = || ledger.snapshot().dropped.of(DropCause::QueueFull);
-    let is_whole = || probe.seen() + lost() == MESSAGES;
+    let lost = || probe.route().counters().dropped.of(DropCause::QueueFull);
     assert!(
-        eventually(is_whole, PATIENCE).await,
-        "{} and {}",
-        probe.seen(),
+        eventually(|| lost() == MESSAGES - 8192, PATIENCE).await,
+        "{}",
         lost()
     );
-    assert!(lost() > 1000, "more than the library mentions");
+    probe.resume();
+    assert!(eventually(|| probe.seen() == 8192, PATIENCE).await);
     assert_eq!(world.metrics.slow_consumer.get(), lost());
     world.stop().await;
 }
@@ -263,12 +266,7 @@ async fn nats_13_an_answer_that_comes_during_a_cut_is_given_after_it() {
     let lost = || world.metrics.ended(weida_nats::metrics::Ended::Lost).get() == 1;
     assert!(eventually(lost, PATIENCE).await);
     probe.release_all();
-    let mut peer = server.accept(INFO).await;
-    let answer = loop {
-        if let ClientOp::Publish(answer) = peer.next().await {
-            break answer;
-        }
-    };
+    let answer = server.accept(INFO).await.published().await;
     assert_eq!(answer.subject.as_str(), "_INBOX.x");
     world.stop().await;
 }
@@ -287,7 +285,7 @@ async fn nats_13_a_cut_ends_every_pending_request_at_once() {
     let world = World::start(&server, fabric, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let far = Instant::now() + Duration::from_secs(60);
-    let settled = out.request(envelope("out", "who"), far).await.unwrap();
+    let settled = out.request(envelope("who"), far);
     while !matches!(peer.next().await, ClientOp::Publish(asked) if asked.subject.as_str() == "who")
     {
     }
@@ -301,35 +299,6 @@ async fn nats_13_a_cut_ends_every_pending_request_at_once() {
         cut.elapsed() < Duration::from_secs(5),
         "{:?}",
         cut.elapsed()
-    );
-    world.stop().await;
-}
-
-/// A stream that says nothing is waited for as long as its route says, whatever else may take longer. [nats 18.10]
-#[tokio::test]
-async fn nats_18_10_an_acknowledgement_has_a_time_of_its_own() {
-    let server = Server::bind().await;
-    let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let kept = Route {
-        delivery: DeliveryClass::AtLeastOnce,
-        ack_on: AckOn::Accepted,
-        ..route("out", Pattern::Pull)
-    };
-    let to = StreamTarget {
-        ack_timeout: Duration::from_millis(100),
-        ..StreamTarget::default()
-    };
-    let sink = BrokerSink::new(kept, "n", Target::Stream(to));
-    let world = World::start(&server, fabric, Vec::new(), vec![sink]);
-    let mut peer = server.accept(INFO).await;
-    let settled = out.push(envelope("out", "a")).await.unwrap();
-    while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
-    let _serves = peer.serve_in_background();
-    // Any other answer may take 30 s here, which is longer than this test waits.
-    assert_eq!(
-        timeout(PATIENCE, settled).await.unwrap(),
-        Outcome::Indeterminate
     );
     world.stop().await;
 }
@@ -359,7 +328,7 @@ async fn nats_18_3_a_message_is_reported_when_the_server_has_read_it() {
     let sink = BrokerSink::new(route("out", Pattern::Pull), "n", Target::Subject);
     let world = World::start(&server, fabric, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
-    let settled = out.push(envelope("out", "a")).await.unwrap();
+    let settled = out.push(envelope("a"));
     while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
     drop(peer);
     assert_eq!(
@@ -367,9 +336,32 @@ async fn nats_18_3_a_message_is_reported_when_the_server_has_read_it() {
         Outcome::Indeterminate
     );
     let mut peer = server.accept(INFO).await;
-    let settled = out.push(envelope("out", "a")).await.unwrap();
+    let settled = out.push(envelope("a"));
     while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
     let _serves = peer.serve_in_background();
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Receipt);
+    world.stop().await;
+}
+
+/// The server's error comes before its `PONG`, so only the denied message fails.
+#[tokio::test]
+async fn denied_publish_fails_alone() {
+    let server = Server::bind().await;
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let sink = BrokerSink::new(route("out", Pattern::Pull), "n", Target::Subject);
+    let world = World::start(&server, fabric, Vec::new(), vec![sink]);
+    let outcomes = ["a", "b", "a"].map(|subject| out.push(envelope(subject)));
+    let mut peer = server.accept(INFO).await;
+    peer.published().await;
+    let denial = r#"Permissions Violation for Publish to "b""#;
+    peer.say(&ServerOp::Error(denial.into())).await;
+    let _serves = peer.serve_in_background();
+    let denied = Outcome::Dropped(DropCause::NotAuthorized);
+    let outcomes = timeout(PATIENCE, futures_util::future::join_all(outcomes)).await;
+    assert_eq!(
+        outcomes.unwrap(),
+        [Outcome::Receipt, denied, Outcome::Receipt]
+    );
     world.stop().await;
 }

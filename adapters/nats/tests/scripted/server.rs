@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weida_nats::codec::{
-    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, ServerOp, Sid, Subject,
+    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp, Sid, Subject,
 };
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -53,7 +53,7 @@ pub(crate) struct Peer {
     socket: TcpStream,
     decoder: Decoder<ClientOp>,
     read: BytesMut,
-    /// The first subscription is where the client writes to itself.
+    /// The first subscription to an inbox, where async-nats writes to itself.
     inbox: Option<(Subject, Sid)>,
 }
 
@@ -90,7 +90,9 @@ impl Peer {
             };
             match &op {
                 ClientOp::Ping => self.say(&ServerOp::Pong).await,
-                ClientOp::Subscribe { subject, sid, .. } if self.inbox.is_none() => {
+                ClientOp::Subscribe { subject, sid, .. }
+                    if self.inbox.is_none() && subject.as_str().starts_with("_INBOX") =>
+                {
                     self.inbox = Some((subject.clone(), sid.clone()));
                 }
                 ClientOp::Publish(publish) => match self.inbox.clone() {
@@ -103,6 +105,29 @@ impl Peer {
                 _ => return op,
             }
         }
+    }
+
+    /// Reads without answering until the client closes the connection.
+    pub(crate) async fn read_to_end(mut self) -> String {
+        while self.socket.read_buf(&mut self.read).await.unwrap() > 0 {}
+        String::from_utf8_lossy(&self.read).into_owned()
+    }
+
+    /// Waits for a publish.
+    pub(crate) async fn published(&mut self) -> Publish {
+        loop {
+            if let ClientOp::Publish(publish) = self.next().await {
+                return publish;
+            }
+        }
+    }
+
+    /// Sends a reply to a publish.
+    pub(crate) async fn reply(&mut self, publish: &Publish, payload: &str) {
+        let (_, sid) = self.inbox.clone().unwrap();
+        let subject = publish.reply.as_ref().unwrap().as_str();
+        self.write(&message(subject, &sid, None, payload.as_bytes()))
+            .await;
     }
 
     /// Waits for a subscription.

@@ -47,17 +47,14 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     world.here("put").await;
     world.here("get").await;
 
-    let missing = request(&get, envelope("get", "app.a", "")).await;
+    let missing = request(&get, envelope("app.a", "")).await;
     assert_eq!(
         missing,
         Outcome::Refused(Refusal::UnknownEndpoint),
         "not there is not empty"
     );
-    assert_eq!(
-        push(&put, envelope("put", "app.a", "1")).await,
-        Outcome::Accepted
-    );
-    let Outcome::Reply(value) = request(&get, envelope("get", "app.a", "")).await else {
+    assert_eq!(push(&put, envelope("app.a", "1")).await, Outcome::Accepted);
+    let Outcome::Reply(value) = request(&get, envelope("app.a", "")).await else {
         panic!("no value")
     };
     assert_eq!(
@@ -66,7 +63,7 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     );
 
     // Only whoever knows the value replaces it.
-    let mut replace = envelope("put", "app.a", "2");
+    let mut replace = envelope("app.a", "2");
     replace.meta.push("revision", "1").unwrap();
     assert_eq!(push(&put, replace.clone()).await, Outcome::Accepted);
     assert_eq!(
@@ -81,7 +78,7 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     }
     assert_eq!(last.topic.as_str(), "app.a");
     assert_eq!(
-        push(&put, envelope("put", "other.a", "x")).await,
+        push(&put, envelope("other.a", "x")).await,
         Outcome::Accepted
     );
     client.0.flush().await.unwrap();
@@ -100,7 +97,7 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
         (&*deleted.payload, deleted.meta.get("nats.kv-op")),
         (&b""[..], Some("DEL"))
     );
-    let gone = async || request(&get, envelope("get", "app.a", "")).await;
+    let gone = async || request(&get, envelope("app.a", "")).await;
     world.here("get").await;
     assert_eq!(gone().await, Outcome::Refused(Refusal::UnknownEndpoint));
     assert!(eventually(|| changes.try_next().is_none(), PATIENCE).await);

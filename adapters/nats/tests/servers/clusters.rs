@@ -50,10 +50,9 @@ async fn nats_18_12_nats_19_n17_the_end_of_servers_loses_nothing(version: Versio
         let (client, out) = (&client, &out);
         let sends = stream::iter(0..MESSAGES).for_each_concurrent(32, |number| async move {
             let payload = format!("{round}-{number}");
-            let mut message = envelope("out", "out.x", payload.clone());
+            let message = envelope("out.x", payload.clone());
             client.keep_once("in.x", &payload).await;
             while push(out, message.clone()).await != Outcome::Accepted {
-                message.attempt += 1;
                 sleep(Duration::from_millis(20)).await;
             }
         });
@@ -109,9 +108,12 @@ async fn a_consumer_is_read_at_another_server(servers: &[Server]) {
     assert!(eventually(moves, PATIENCE).await);
     sends(MESSAGES / 2..MESSAGES).await;
     client.settled("IN", "moves", 0).await;
-    let arrived: BTreeSet<_> = std::iter::from_fn(|| probe.try_next())
-        .map(|it| it.payload)
-        .collect();
+    let mut arrived = BTreeSet::new();
+    while arrived.len() < MESSAGES
+        && let Ok(message) = timeout(PATIENCE, probe.next()).await
+    {
+        arrived.insert(message.payload);
+    }
     assert_eq!(arrived.len(), MESSAGES, "none is missing");
     assert!(probe.seen() <= MESSAGES as u64 + 256, "{}", probe.seen());
     world.stop().await;

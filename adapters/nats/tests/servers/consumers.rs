@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
-use weida_bridge::{MemoryFabric, Outcome, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_nats::client::{Provision, StreamOrigin};
 
 use crate::streams::{orders, server_with_orders};
@@ -33,12 +33,10 @@ async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version:
     }
     let sources = ["none", "all", "missing"].map(|name| consumes(name, passive(name)));
     let world = World::start(broker_of(&server), fabric, sources.into(), Vec::new());
-    let unfit =
-        |reach| matches!(reach, Reach::Broken(why) if why.contains("does not match the route"));
+    let unfit = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("does not match the route"));
     world.reaches("none", unfit).await;
     world.reaches("all", unfit).await;
-    let missing =
-        |reach| matches!(reach, Reach::Away(why) if why.contains("consumer does not exist"));
+    let missing = |reach| matches!(reach, ConnectionState::Reconnecting(why) if why.contains("consumer does not exist"));
     world.reaches("missing", missing).await;
     world.stop().await;
 }
@@ -121,7 +119,8 @@ async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
             Vec::new(),
         );
         if server.version() < (2, 10) {
-            let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("2.10"));
+            let broken =
+                |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("2.10"));
             world.reaches("in", broken).await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;
             assert_eq!(names["total"], 0, "none was made");

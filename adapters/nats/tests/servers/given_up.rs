@@ -1,4 +1,5 @@
-//! What a consumer gives up, and what cannot go through its route, is kept aside. [nats 4: poison]
+//! Messages that reach `max_deliver` are still delivered; those that cannot be converted are dead
+//! letters.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::world::{
 };
 
 with_both! {
-    nats_19_n09_a_message_that_the_server_gives_up_is_a_dead_letter;
+    nats_19_n09_exhausted_message_is_fetched_from_the_stream;
     nats_19_n09_what_was_acknowledged_is_no_dead_letter;
     nats_4_what_cannot_go_through_its_route_is_kept_aside;
 }
@@ -64,21 +65,19 @@ async fn letters(world: &World, count: usize) -> Vec<(Envelope, DropCause)> {
     buried()
 }
 
-async fn nats_19_n09_a_message_that_the_server_gives_up_is_a_dead_letter(version: Version) {
+async fn nats_19_n09_exhausted_message_is_fetched_from_the_stream(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    impatient(&client, 2).await;
-    let (world, probe) = start(&server, Outcome::Indeterminate);
-    client.keep("orders.new", "poison").await;
-    let (letter, cause) = letters(&world, 1).await.remove(0);
-    assert_eq!(cause, DropCause::AttemptsExhausted);
+    impatient(&client, 1).await;
+    client.keep("orders.new", "exhausted").await;
+    take(&client, "exhausted").await;
+    let (world, probe) = start(&server, Outcome::Receipt);
+    let message = next(&probe).await;
     assert_eq!(
-        (&*letter.payload, letter.topic.as_str(), letter.attempt),
-        (&b"poison"[..], "orders.new", 2)
+        (&*message.payload, message.topic.as_str()),
+        (&b"exhausted"[..], "orders.new")
     );
-    assert_eq!(probe.seen(), 2);
-    let told = || world.metrics.terminated.get() == 1;
-    assert!(eventually(told, PATIENCE).await);
-    assert_eq!(world.lost("in").dead_lettered.of(cause), 1);
+    assert!(eventually(|| world.metrics.acked.get() == 1, PATIENCE).await);
+    assert_eq!((probe.seen(), world.metrics.max_deliveries.get()), (1, 1));
     world.stop().await;
 }
 
@@ -123,11 +122,12 @@ async fn nats_19_n09_a_work_queue_hides_nothing_that_was_given_up() {
         take(&client, "second").await;
         let (world, probe) = start(&server, Outcome::Receipt);
         client.keep("orders.new", "third").await;
-        assert_eq!(next(&probe).await.payload, "third");
-        let letters = letters(&world, 2).await;
-        let mut payloads: Vec<_> = letters.into_iter().map(|(it, _)| it.payload).collect();
+        let mut payloads = Vec::new();
+        for _ in 0..3 {
+            payloads.push(next(&probe).await.payload);
+        }
         payloads.sort_unstable();
-        assert_eq!(payloads, ["first", "second"], "{version:?}");
+        assert_eq!(payloads, ["first", "second", "third"], "{version:?}");
         let until = Instant::now() + PATIENCE;
         while client.kept("ORDERS").await > 0 {
             assert!(Instant::now() < until, "{version:?} keeps messages");
@@ -165,102 +165,40 @@ async fn nats_19_n09_what_a_killed_gateway_had_in_hand_was_not_given_up() {
     world.stop().await;
 }
 
-/// The server says it once, and the gateway is away then. (2.9 says it when somebody asks for messages.)
+/// The server gives the message up while the gateway is away. The route still has it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_19_n09_nobody_has_to_hear_that_a_message_is_given_up() {
+async fn nats_19_n09_message_exhausted_during_a_cut_is_delivered_once() {
     let versions = [Version::V2_10, Version::V2_12, Version::Current];
     let versions = versions.map(async |version| {
         let (server, client) = server_with_orders(version).await;
         impatient(&client, 1).await;
         let relay = relay(&server).await;
         let fabric = MemoryFabric::new();
-        fabric.keep_letters();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
-        probe.then(Outcome::Indeterminate);
+        probe.hold();
         let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
         let broker = broker_behind(&server, &relay);
         let world = World::start(broker, fabric, vec![source], Vec::new());
         let notices = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
         let mut notices = client.0.subscribe(notices).await.unwrap();
         client.subscribed().await;
-        client.keep("orders.new", "poison").await;
-        assert_eq!(next(&probe).await.payload, "poison");
+        client.keep("orders.new", "slow").await;
+        assert_eq!(next(&probe).await.payload, "slow");
         relay.faults(|it| it.refusing = true);
         relay.cut();
         timeout(PATIENCE, notices.next()).await.unwrap().unwrap();
         relay.restore();
-        let until = Instant::now() + PATIENCE;
-        while world.fabric.buried().is_empty() {
-            assert!(Instant::now() < until, "{version:?}: it is forgotten");
-            client.keep("orders.new", "another").await;
-            sleep(Duration::from_millis(50)).await;
-        }
-        client.settled("ORDERS", "weida", 0).await;
-        let (letter, cause) = letters(&world, 1).await.remove(0);
-        assert_eq!(
-            (&*letter.payload, cause),
-            (&b"poison"[..], DropCause::AttemptsExhausted)
+        probe.release_all();
+        client.keep("orders.new", "another").await;
+        assert_eq!(next(&probe).await.payload, "another");
+        assert!(
+            eventually(|| world.metrics.acked.get() == 2, PATIENCE).await,
+            "{version:?}"
         );
+        assert_eq!(probe.seen(), 2);
         world.stop().await;
     });
     join_all(versions).await;
-}
-
-/// Where the route stops at it (`dead_letter.to = "stop"`), it goes through when an operator says go on, whatever happened to the
-/// connection meanwhile.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_19_n09_a_route_that_stopped_goes_on_with_what_was_given_up() {
-    let (server, client) = server_with_orders(Version::Current).await;
-    impatient(&client, 1).await;
-    let relay = relay(&server).await;
-    let fabric = MemoryFabric::new();
-    fabric.stop_at_letters();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    probe.then(Outcome::Indeterminate);
-    let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
-    let broker = broker_behind(&server, &relay);
-    let world = World::start(broker, fabric, vec![source], Vec::new());
-    client.keep("orders.new", "poison").await;
-    assert_eq!(next(&probe).await.payload, "poison");
-    letters(&world, 1).await;
-    relay.cut();
-    assert!(eventually(|| world.metrics.connects.get() == 2, PATIENCE).await);
-    client.keep("orders.new", "another").await;
-    assert_eq!(next(&probe).await.payload, "another");
-    client.settled("ORDERS", "weida", 0).await;
-    world.fabric.go_on();
-    assert_eq!(next(&probe).await.payload, "poison");
-    assert!(eventually(|| world.metrics.acked.get() == 2, PATIENCE).await);
-    assert_eq!((world.fabric.buried().len(), probe.seen()), (1, 3));
-    world.stop().await;
-}
-
-/// They wait in the stream for somebody to keep them, and not in memory.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_19_n09_no_more_is_kept_aside_at_once_than_a_route_has_places() {
-    const PLACES: usize = 2;
-    let (server, client) = server_with_orders(Version::Current).await;
-    impatient(&client, 1).await;
-    for _ in 0..8 {
-        client.keep("orders.new", "poison").await;
-    }
-    let fabric = MemoryFabric::new();
-    fabric.stop_at_letters();
-    let probe = fabric.add_ingress("in", Outcome::Indeterminate);
-    let origin = StreamOrigin {
-        in_flight: 2,
-        batch: 2,
-        ..StreamOrigin::new("ORDERS", "weida")
-    };
-    let source = consumes("in", origin);
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
-    assert!(eventually(|| probe.seen() == 8, PATIENCE).await);
-    letters(&world, PLACES).await;
-    for gone_on in 1..=4 {
-        world.fabric.go_on();
-        letters(&world, PLACES + gone_on).await;
-    }
-    world.kill();
 }
 
 /// A work queue would lose them otherwise: it has a message until it hears of its end.
@@ -272,7 +210,7 @@ async fn nats_4_what_cannot_go_through_its_route_is_kept_aside(version: Version)
     impatient(&client, 5).await;
     client.keep("orders.large", &"x".repeat(100)).await;
     let mut headers = async_nats::HeaderMap::new();
-    for number in 0..40 {
+    for number in 0..200 {
         headers.insert(format!("n{number}"), "x");
     }
     let published = client
@@ -286,19 +224,17 @@ async fn nats_4_what_cannot_go_through_its_route_is_kept_aside(version: Version)
     let mut source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
     source.route.max_message_bytes = 10;
     let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    assert_eq!(next(&probe).await.meta.get("n199"), Some("x"));
     assert_eq!(next(&probe).await.payload, "z");
-    let letters = letters(&world, 2).await;
+    let letters = letters(&world, 1).await;
     let kept = letters.iter().map(|(letter, cause)| {
         let place = letter.meta.get("nats.stream-seq").unwrap();
         (letter.topic.as_str(), letter.payload.len(), place, *cause)
     });
-    let expected = [
-        ("orders.large", 100, "1", DropCause::TooLarge),
-        ("orders.headers", 1, "2", DropCause::MetaTooLarge),
-    ];
+    let expected = [("orders.large", 100, "1", DropCause::TooLarge)];
     assert_eq!(kept.collect::<Vec<_>>(), expected);
     client.settled("ORDERS", "weida", 0).await;
     assert_eq!(client.kept("ORDERS").await, 0);
-    assert_eq!(world.lost("in").dead_lettered.total(), 2);
+    assert_eq!(world.fabric.counters("in").dead_lettered.total(), 1);
     world.stop().await;
 }

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use futures_util::future::join_all;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
-use weida_bridge::{MemoryFabric, Outcome, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_nats::client::{Auth, Broker, Provision, Secret, StreamOrigin};
 use weida_nats::metrics::Ended;
 use weida_testkit::TestCa;
@@ -50,16 +50,14 @@ fn start(broker: Broker) -> (World, weida_bridge::memory::EgressProbe) {
 
 async fn opens(broker: Broker) {
     let (world, out) = start(broker);
-    assert_eq!(
-        push(&out, envelope("out", "a", "1")).await,
-        Outcome::Receipt
-    );
+    assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
     world.stop().await;
 }
 
 async fn is_refused(broker: Broker) {
     let (world, _out) = start(broker);
-    let refused = |reach| matches!(reach, Reach::Broken(why) if why.contains("credentials"));
+    let refused =
+        |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("credentials"));
     world.reaches("out", refused).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(
@@ -152,14 +150,11 @@ async fn nats_8_a_new_password_counts_from_the_next_connection_on(version: Versi
         auth,
         ..broker_of(&server)
     });
-    assert_eq!(
-        push(&out, envelope("out", "a", "1")).await,
-        Outcome::Receipt
-    );
+    assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
     write_secret(&file, "second");
     server.reconfigure(&login("second"));
     server.kill_and_start_again().await;
-    let again = async { while push(&out, envelope("out", "a", "2")).await != Outcome::Receipt {} };
+    let again = async { while push(&out, envelope("a", "2")).await != Outcome::Receipt {} };
     tokio::time::timeout(crate::world::PATIENCE, again)
         .await
         .unwrap();
@@ -192,7 +187,7 @@ async fn nats_19_n12_certificates_are_checked_on_both_sides(version: Version) {
     broker.tls.ca_file = Some(ca_file);
     broker.tls.cert_file = Some(cert);
     broker.tls.key_file = Some(key);
-    let failed = |reach| matches!(reach, Reach::Away(why) if why.contains("TLS"));
+    let failed = |reach| matches!(reach, ConnectionState::Reconnecting(why) if why.contains("TLS"));
     let (world, _out) = start(broker.clone());
     world.reaches("out", failed).await;
     world.stop().await;

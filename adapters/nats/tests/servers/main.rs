@@ -14,6 +14,7 @@ mod consumers;
 mod given_up;
 mod leaving;
 mod logins;
+mod order;
 mod outages;
 mod permissions;
 mod requests;

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
-use weida_bridge::{MemoryFabric, Outcome, Reach};
+use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_nats::client::{Broker, Provision, StreamOrigin, StreamTarget, SubjectOrigin, Target};
 use weida_testkit::{FreePort, TcpRelay, eventually};
 
@@ -75,13 +75,12 @@ impl Gateways {
 
 /// As a weida peer does that hears of no success: the same message again, by the next gateway if need be.
 async fn send_once(out: &watch::Receiver<EgressProbe>, payload: &str) {
-    let mut message = envelope("out", "out.x", payload.to_owned());
-    message.meta.push("message-id", payload).unwrap();
+    let message = envelope("out.x", payload.to_owned());
     loop {
         let out = out.borrow().clone();
-        if let Ok(settled) = out.push(message.clone()).await
-            && settled.await == Outcome::Accepted
-        {
+        // A killed gateway never answers.
+        let outcome = tokio::time::timeout(Duration::from_secs(2), out.push(message.clone())).await;
+        if outcome == Ok(Outcome::Accepted) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -152,7 +151,7 @@ async fn nats_13_a_frozen_path_is_noticed(version: Version) {
     let world = World::start(broker, fabric, vec![source], Vec::new());
     world.here("in").await;
     relay.freeze();
-    let away = |reach| matches!(reach, Reach::Away(_));
+    let away = |reach| matches!(reach, ConnectionState::Reconnecting(_));
     world.reaches("in", away).await;
     relay.thaw();
     world.here("in").await;
@@ -226,15 +225,10 @@ async fn nats_19_n07_a_stream_has_everything_once_after_servers_were_killed(vers
     let sends = async {
         for round in 0..20 {
             let messages = (0..100).map(|number| {
-                let (out, first) = (
-                    &out,
-                    envelope("out", "orders.x", format!("{round}-{number}")),
-                );
+                let (out, first) = (&out, envelope("orders.x", format!("{round}-{number}")));
                 async move {
                     // As a route does that gets no answer: the same message again.
-                    let mut message = first;
-                    while push(out, message.clone()).await != Outcome::Accepted {
-                        message.attempt += 1;
+                    while push(out, first.clone()).await != Outcome::Accepted {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
                 }

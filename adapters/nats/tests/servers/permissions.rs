@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use async_nats::ConnectOptions;
 use serde_json::json;
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Reach};
-use weida_nats::client::{Provision, StreamOrigin, SubjectOrigin};
+use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome};
+use weida_nats::client::{Provision, StreamOrigin, StreamTarget, SubjectOrigin, Target};
 
 use crate::logins::password;
 use crate::with_both;
 use crate::world::{
-    Client, Server, Version, World, broker_of, consumes, envelope, push, reads, subject, writes,
+    Client, Server, Version, World, broker_of, consumes, envelope, keeps, push, reads, subject,
+    writes,
 };
 
 with_both! {
@@ -55,12 +56,12 @@ async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version
     for route in ["open", "taken", "jobs", "out"] {
         world.here(route).await;
     }
-    let secret = || envelope("out", "secret.x", "1");
+    let secret = || envelope("secret.x", "1");
     assert_eq!(push(&out, secret()).await, Outcome::Receipt);
 
     let denied = ["secret.>", "$JS.API.CONSUMER.MSG.NEXT.>"];
     server.reload(&users(&denied)).await;
-    let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("subscribe"));
+    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("subscribe"));
     world.reaches("taken", broken).await;
     assert_eq!(
         push(&out, secret()).await,
@@ -70,14 +71,13 @@ async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version
     for number in 0..300 {
         client.publish("orders.new", &number.to_string()).await;
     }
-    let broken =
-        |reach| matches!(reach, Reach::Broken(why) if why.contains("pull from the consumer"));
+    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("pull from the consumer"));
     world.reaches("jobs", broken).await;
+    assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
     assert_eq!(
-        push(&out, envelope("out", "a.x", "1")).await,
-        Outcome::Receipt
+        world.fabric.state_of("open"),
+        Some(ConnectionState::Connected)
     );
-    assert_eq!(world.fabric.reach_of("open"), Some(Reach::Here));
 
     server.reload(&nothing).await;
     world.metrics.reconnect();
@@ -95,6 +95,7 @@ async fn nats_19_n11_answers_and_streams_need_permissions_of_their_own(version: 
         let fabric = MemoryFabric::new();
         fabric.add_ingress("open", Outcome::Receipt);
         fabric.add_ingress("jobs", Outcome::Receipt);
+        fabric.add_egress("keep", 8);
         let out = fabric.add_egress("out", 8);
         let jobs = StreamOrigin::new("ORDERS", "weida");
         let sources = vec![
@@ -104,19 +105,22 @@ async fn nats_19_n11_answers_and_streams_need_permissions_of_their_own(version: 
         let mut broker = broker_of(&server);
         broker.auth = password("gw", "pw");
         broker.inbox_prefix = subject(prefix);
-        let world = World::start(broker, fabric, sources, vec![writes("out")]);
+        let keep = keeps("keep", Target::Stream(StreamTarget::default()));
+        let world = World::start(broker, fabric, sources, vec![writes("out"), keep]);
         // Its end would be that of the route.
         (world, out)
     };
-    let (world, _out) = start("_INBOX");
-    let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("inbox_prefix"));
-    world.reaches("out", broken).await;
+    let (world, out) = start("_INBOX");
+    assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
+    let broken =
+        |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("inbox_prefix"));
+    world.reaches("keep", broken).await;
     world.reaches("jobs", broken).await;
     world.here("open").await;
     world.stop().await;
     let (world, _out) = start("_GW");
-    world.here("out").await;
-    let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("JetStream"));
+    world.here("keep").await;
+    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("JetStream"));
     world.reaches("jobs", broken).await;
     world.stop().await;
 }

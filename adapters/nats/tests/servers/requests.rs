@@ -33,7 +33,7 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
     world.here("out").await;
 
     let begun = Instant::now();
-    let nobody = request(&out, envelope("out", "price.get", "1")).await;
+    let nobody = request(&out, envelope("price.get", "1")).await;
     assert_eq!(nobody, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(
         begun.elapsed() < Duration::from_secs(1),
@@ -65,8 +65,7 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
             }
         }
     });
-    let asked =
-        (0..1000).map(|number| request(&out, envelope("out", "price.get", number.to_string())));
+    let asked = (0..1000).map(|number| request(&out, envelope("price.get", number.to_string())));
     for (number, outcome) in join_all(asked).await.into_iter().enumerate() {
         let Outcome::Reply(reply) = outcome else {
             panic!("{number}: {outcome:?}")
@@ -74,7 +73,7 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
         assert_eq!(reply.payload, format!("re {number}"));
         assert_eq!(reply.peer, None, "no answer from there is a weida peer's");
     }
-    let refused = request(&out, envelope("out", "price.get", "bad")).await;
+    let refused = request(&out, envelope("price.get", "bad")).await;
     assert_eq!(refused, Outcome::Refused(Refusal::Rejected));
     drop(responder);
     world.stop().await;
@@ -136,11 +135,10 @@ async fn nats_19_n13_who_comes_late_or_has_gone_disturbs_nobody(version: Version
     let mut asked = client.0.subscribe("price.get").await.unwrap();
     client.subscribed().await;
     let soon = Instant::now() + Duration::from_millis(100);
-    let late = out.request(envelope("out", "price.get", "1"), soon).await;
+    let late = out.request(envelope("price.get", "1"), soon);
     let first = asked.next().await.unwrap();
-    assert_eq!(late.unwrap().await, Outcome::Indeterminate);
-    let second = out.request(envelope("out", "price.get", "2"), soon + PATIENCE);
-    let second = second.await.unwrap();
+    assert_eq!(late.await, Outcome::Indeterminate);
+    let second = out.request(envelope("price.get", "2"), soon + PATIENCE);
     for message in [first, asked.next().await.unwrap()] {
         let reply = message.reply.unwrap();
         client.0.publish(reply, message.payload).await.unwrap();
@@ -176,7 +174,7 @@ async fn many_answers_come_as_one(version: Version) {
         vec![asks("out", to)],
     );
     world.here("out").await;
-    let nobody = request(&out, envelope("out", "who", "")).await;
+    let nobody = request(&out, envelope("who", "")).await;
     assert_eq!(nobody, Outcome::Dropped(DropCause::NoSubscriber));
     let client = client_of(&server).await;
     let mut responders = JoinSet::new();
@@ -192,7 +190,7 @@ async fn many_answers_come_as_one(version: Version) {
         });
     }
     client.subscribed().await;
-    let Outcome::Reply(reply) = request(&out, envelope("out", "who", "")).await else {
+    let Outcome::Reply(reply) = request(&out, envelope("who", "")).await else {
         panic!("no reply")
     };
     assert_eq!(&*reply.payload, b"\x83\x42me\x42me\x42me");

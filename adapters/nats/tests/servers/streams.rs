@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::task::JoinSet;
-use weida_bridge::{AckOn, DropCause, MemoryFabric, MessageId, Outcome, Refusal};
+use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Refusal};
 use weida_nats::client::{Provision, StreamOrigin, StreamTarget, Target};
 use weida_testkit::{Direction, eventually};
 
@@ -24,9 +24,9 @@ with_both! {
     nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room;
     nats_n16_a_malformed_header_in_a_stream_stops_nothing;
     a_repeated_publish_is_one_message;
+    a_stream_stores_a_copy_again_after_its_duplicate_window;
     nats_18_11_a_lost_acknowledgement_doubles_nothing;
     two_senders_may_call_their_messages_the_same;
-    what_is_held_for_too_long_crosses_once;
     nats_scenario_16_a_consumer_with_a_small_window_is_obeyed;
 }
 
@@ -123,44 +123,12 @@ async fn two_senders_may_call_their_messages_the_same(version: Version) {
     let sinks = vec![keeps("out", Target::Stream(to))];
     let world = World::start(broker_of(&server), fabric, Vec::new(), sinks);
     world.here("out").await;
-    for sender in ["sha256:aa", "sha256:bb", "sha256:aa"] {
-        let mut message = envelope("out", "orders.new", sender);
+    for sender in ["north", "south"] {
+        let mut message = envelope("orders.new", sender);
         message.meta.push("message-id", "1").unwrap();
-        message.peer_was = Some(sender.into());
         assert_eq!(push(&out, message).await, Outcome::Accepted);
     }
-    assert_eq!(
-        client.kept("ORDERS").await,
-        2,
-        "the last one is a repetition"
-    );
-    let mut message = envelope("out", "orders.new", "again");
-    message.meta.push("message-id", "1").unwrap();
-    message.peer_was = Some("sha256:aa".into());
-    message.id = MessageId::anew();
-    assert_eq!(push(&out, message).await, Outcome::Accepted);
-    assert_eq!(client.kept("ORDERS").await, 3, "and that one is meant");
-    world.stop().await;
-}
-
-/// Its route has it still, so what comes again is the same message.
-async fn what_is_held_for_too_long_crosses_once(version: Version) {
-    let (server, client) = server_with_orders(version).await;
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", Outcome::Receipt);
-    probe.hold();
-    let origin = StreamOrigin {
-        max_hold: Duration::from_secs(1),
-        ..orders()
-    };
-    let sources = vec![consumes("in", origin)];
-    let world = World::start(broker_of(&server), fabric, sources, Vec::new());
-    client.keep("orders.new", "slow").await;
-    let came_again = || world.metrics.redelivered.get() >= 2;
-    assert!(eventually(came_again, PATIENCE).await);
-    probe.release_all();
-    client.settled("ORDERS", "weida", 0).await;
-    assert_eq!(probe.seen(), 1);
+    assert_eq!(client.kept("ORDERS").await, 2);
     world.stop().await;
 }
 
@@ -170,8 +138,8 @@ async fn nats_19_n08_poison_ends_and_the_rest_goes_on(version: Version) {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe
         .then(Outcome::Refused(Refusal::Rejected))
-        .then(Outcome::Refused(Refusal::QueueFull))
-        .then(Outcome::DeadLettered(DropCause::AttemptsExhausted));
+        .then(Outcome::Unavailable)
+        .then(Outcome::Expired);
     for number in 0..4 {
         client.keep("orders.new", &number.to_string()).await;
     }
@@ -241,8 +209,6 @@ async fn nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish(ver
     );
     assert!(eventually(|| stuck.held() == 200, PATIENCE).await);
     world.stop().await;
-    let let_go = next(&stuck).await.abandoned.unwrap();
-    assert!(let_go.is_cancelled(), "a route that outlives this one too");
     let second = MemoryFabric::new();
     let probe = second.add_ingress("in", Outcome::Receipt);
     let world = World::start(
@@ -267,26 +233,23 @@ async fn nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room(ver
     client.api("STREAM.CREATE.SMALL", config).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sink = keeps("out", Target::Stream(StreamTarget::default()));
+    let to = StreamTarget {
+        stream: Some("SMALL".into()),
+        ..StreamTarget::default()
+    };
+    let sink = keeps("out", Target::Stream(to));
     let world = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
     for _ in 0..2 {
-        assert_eq!(
-            push(&out, envelope("out", "s.x", "1")).await,
-            Outcome::Accepted
-        );
+        assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
     }
-    let full = push(&out, envelope("out", "s.x", "1")).await;
-    assert!(
-        matches!(&full, Outcome::Refused(Refusal::LimitExceeded(Some(_)))),
-        "{full:?}"
-    );
+    let full = push(&out, envelope("s.x", "1")).await;
+    assert_eq!(full, Outcome::Unavailable);
     client.api("STREAM.PURGE.SMALL", json!({})).await;
-    assert_eq!(
-        push(&out, envelope("out", "s.x", "1")).await,
-        Outcome::Accepted
-    );
-    let nowhere = push(&out, envelope("out", "other.x", "1")).await;
-    assert_eq!(nowhere, Outcome::Refused(Refusal::UnknownEndpoint));
+    assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
+    let nowhere = push(&out, envelope("other.x", "1")).await;
+    assert_eq!(nowhere, Outcome::Dropped(DropCause::Unroutable));
+    client.api("STREAM.DELETE.SMALL", json!({})).await;
+    assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Unavailable);
     world.stop().await;
 }
 
@@ -335,13 +298,9 @@ async fn a_repeated_publish_is_one_message(version: Version) {
     world.here("out").await;
     let mut pushes = JoinSet::new();
     for number in 0..100 {
-        let (out, first) = (
-            out.clone(),
-            envelope("out", "orders.new", number.to_string()),
-        );
+        let (out, first) = (out.clone(), envelope("orders.new", number.to_string()));
         pushes.spawn(async move {
-            let mut again = first.clone();
-            again.attempt = 1;
+            let again = first.clone();
             for message in [first, again] {
                 assert_eq!(push(&out, message).await, Outcome::Accepted);
             }
@@ -359,7 +318,7 @@ async fn a_repeated_publish_is_one_message(version: Version) {
     // Equal in everything but that they are two messages.
     for _ in 0..2 {
         assert_eq!(
-            push(&out, envelope("out", "orders.new", "same")).await,
+            push(&out, envelope("orders.new", "same")).await,
             Outcome::Accepted
         );
     }
@@ -373,24 +332,42 @@ async fn nats_18_11_a_lost_acknowledgement_doubles_nothing(version: Version) {
     let relay = relay(&server).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let to = StreamTarget {
-        ack_timeout: Duration::from_millis(300),
-        ..StreamTarget::default()
-    };
-    let sinks = vec![keeps("out", Target::Stream(to))];
-    let broker = broker_behind(&server, &relay);
+    let sinks = vec![keeps("out", Target::Stream(StreamTarget::default()))];
+    let mut broker = broker_behind(&server, &relay);
+    broker.ping_interval = Duration::from_millis(300);
     let world = World::start(broker, fabric, Vec::new(), sinks);
     world.here("out").await;
     relay.freeze_only(Direction::Down);
-    let mut message = envelope("out", "orders.new", "once");
-    assert_eq!(push(&out, message.clone()).await, Outcome::Indeterminate);
+    let message = envelope("orders.new", "once");
+    assert_eq!(push(&out, message.clone()).await, Outcome::Unavailable);
     assert_eq!(client.kept("ORDERS").await, 1);
     relay.thaw();
-    message.attempt = 1;
     assert_eq!(push(&out, message).await, Outcome::Accepted);
     assert_eq!(
         (client.kept("ORDERS").await, world.metrics.duplicates.get()),
         (1, 1)
     );
+    world.stop().await;
+}
+
+/// A duplicate is preferred to a loss.
+async fn a_stream_stores_a_copy_again_after_its_duplicate_window(version: Version) {
+    let server = Server::start(version).await;
+    let client = client_of(&server).await;
+    let window = Duration::from_millis(100);
+    let config = json!({ "name": "S", "subjects": ["s"], "duplicate_window": window.as_nanos() });
+    client.api("STREAM.CREATE.S", config).await;
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let sinks = vec![keeps("out", Target::Stream(StreamTarget::default()))];
+    let world = World::start(broker_of(&server), fabric, Vec::new(), sinks);
+    let message = envelope("s", "1");
+    let resends = async {
+        while client.kept("S").await < 2 {
+            assert_eq!(push(&out, message.clone()).await, Outcome::Accepted);
+            tokio::time::sleep(window).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, resends).await.unwrap();
     world.stop().await;
 }

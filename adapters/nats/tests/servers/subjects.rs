@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_bridge::memory::IngressProbe;
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Reach, Refusal};
+use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Refusal, WEIDA};
 use weida_nats::client::SubjectOrigin;
 use weida_nats::codec::QueueGroup;
 use weida_testkit::eventually;
@@ -25,7 +25,7 @@ with_both! {
     nats_19_n11_a_denied_subject_breaks_its_own_route;
     nats_19_n14_names_cross_and_come_back;
     nats_19_n16_what_the_server_does_not_take_is_never_sent;
-    nats_n16_a_malformed_header_costs_its_own_route_a_moment;
+    malformed_header_costs_only_its_own_message;
     nats_18_4_what_is_reported_before_the_end_arrived;
     nats_18_16_a_route_that_stands_still_holds_up_no_other;
     nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer;
@@ -59,11 +59,7 @@ async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
             assert!(message.at_most_once);
         }
     }
-    assert_eq!(
-        world.lost("in").received,
-        0,
-        "nothing ended in front of the route"
-    );
+    assert_eq!(world.fabric.counters("in").dropped.total(), 0);
     world.stop().await;
 }
 
@@ -87,7 +83,7 @@ async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Versio
     for number in 0..1000 {
         client.publish("tele.x", &number.to_string()).await;
     }
-    let lost = || world.lost("in").dropped.of(DropCause::QueueFull);
+    let lost = || world.fabric.counters("in").dropped.of(DropCause::QueueFull);
     assert!(eventually(|| lost() == 900, PATIENCE).await, "{}", lost());
     probe.resume();
     assert!(eventually(|| probe.seen() - before == 100, PATIENCE).await);
@@ -176,16 +172,16 @@ async fn nats_19_n11_a_denied_subject_breaks_its_own_route(version: Version) {
     broker.auth = crate::logins::password("gw", "pw");
     let world = World::start(broker, fabric, sources, vec![writes("out")]);
     world.here("open").await;
-    let broken = |reach| matches!(reach, Reach::Broken(why) if why.contains("subscribe"));
+    let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("subscribe"));
     world.reaches("denied", broken).await;
     world.reaches("shared", broken).await;
-    let denied = push(&out, envelope("out", "secret.x", "1")).await;
+    let denied = push(&out, envelope("secret.x", "1")).await;
     assert_eq!(denied, Outcome::Dropped(DropCause::NotAuthorized));
+    assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
     assert_eq!(
-        push(&out, envelope("out", "a.x", "1")).await,
-        Outcome::Receipt
+        world.fabric.state_of("open"),
+        Some(ConnectionState::Connected)
     );
-    assert_eq!(world.fabric.reach_of("open"), Some(Reach::Here));
     world.stop().await;
 }
 
@@ -218,11 +214,11 @@ async fn nats_19_n14_names_cross_and_come_back(version: Version) {
         "t.100%",
         "t.\u{e4}.\u{1f4a1}",
     ] {
-        let mut message = envelope("out", topic, "x");
+        let mut message = envelope(topic, "x");
         message.meta.push("site", "1").unwrap();
         assert_eq!(push(&out, message).await, Outcome::Receipt, "{topic:?}");
         let back = next(&probe).await;
-        assert_eq!(back.topic.as_str(), topic);
+        assert_eq!(back.topic.to_syntax(&WEIDA).unwrap(), topic);
         assert_eq!(back.meta.get("site"), Some("1"));
     }
     assert_eq!(world.metrics.connects.get(), 2, "no connection was harmed");
@@ -234,16 +230,16 @@ async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Versio
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let world = World::start(broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
-    let mut with_header = envelope("out", "a", "x".repeat(990));
+    let mut with_header = envelope("a", "x".repeat(990));
     with_header.meta.push("a", "b").unwrap();
     for (message, outcome) in [
-        (envelope("out", "a", "x".repeat(1000)), Outcome::Receipt),
+        (envelope("a", "x".repeat(1000)), Outcome::Receipt),
         (
-            envelope("out", "a", "x".repeat(1001)),
+            envelope("a", "x".repeat(1001)),
             Outcome::Refused(Refusal::TooLarge),
         ),
         (with_header, Outcome::Refused(Refusal::TooLarge)),
-        (envelope("out", "a", "y"), Outcome::Receipt),
+        (envelope("a", "y"), Outcome::Receipt),
     ] {
         assert_eq!(push(&out, message).await, outcome);
     }
@@ -251,36 +247,24 @@ async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Versio
     world.stop().await;
 }
 
-/// Named loss N16: the library cannot read a header that is no text, and ends the connection.
-async fn nats_n16_a_malformed_header_costs_its_own_route_a_moment(version: Version) {
+async fn malformed_header_costs_only_its_own_message(version: Version) {
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
+    fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let other = fabric.add_ingress("other", Outcome::Receipt);
-    let sources = vec![
-        reads("in", SubjectOrigin::new(subject("a"))),
-        reads("other", SubjectOrigin::new(subject("b"))),
-    ];
-    let world = World::start(broker_of(&server), fabric, sources, Vec::new());
+    let source = reads("in", SubjectOrigin::new(subject("a")));
+    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
-    world.here("other").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
-    warm_up(&client, "b", &other).await;
-    let connects = world.metrics.connects.get();
-    publish_raw(&server, "a", b"NATS/1.0\r\nx:\xe4\r\n\r\n", b"").await;
-    assert!(eventually(|| world.metrics.connects.get() == connects + 1, PATIENCE).await);
-    world.here("in").await;
-    let seen = probe.seen();
-    let arrives = async {
-        while probe.seen() == seen {
-            client.publish("a", "after").await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, arrives).await.unwrap();
-    client.publish("b", "after").await;
-    assert_eq!(next(&other).await.payload, "after");
+    publish_raw(&server, "a", b"NATS/1.0\r\nx:\xe4\r\n\r\n", b"odd").await;
+    client.publish("a", "after").await;
+    assert_eq!(next(&probe).await.payload, "after");
+    let counters = || world.fabric.counters("in");
+    let cause = DropCause::BadPayload;
+    let ended = || counters().dropped.of(cause) + counters().dead_lettered.of(cause) == 1;
+    assert!(eventually(ended, PATIENCE).await, "{:?}", counters());
+    assert_eq!(world.metrics.connects.get(), 1);
     world.stop().await;
 }
 
@@ -294,15 +278,17 @@ async fn nats_18_4_what_is_reported_before_the_end_arrived(version: Version) {
     world.here("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a").await.unwrap();
-    client.0.flush().await.unwrap();
-    assert_eq!(
-        push(&out, envelope("out", "a", "warm-up")).await,
-        Outcome::Receipt
-    );
+    client.subscribed().await;
+    assert_eq!(push(&out, envelope("a", "warm-up")).await, Outcome::Receipt);
     let mut settled = Vec::new();
     for _ in 0..MESSAGES {
-        settled.push(out.push(envelope("out", "a", "x")).await.unwrap());
+        settled.push(out.push(envelope("a", "x")));
     }
+    let all_taken = || {
+        let counters = world.fabric.counters("out");
+        counters.delivered + counters.in_flight > MESSAGES as u64
+    };
+    assert!(eventually(all_taken, PATIENCE).await);
     let reads = async {
         let mut read = 0;
         while let Ok(Some(_)) = timeout(Duration::from_secs(2), subscriber.next()).await {
@@ -384,7 +370,7 @@ async fn nats_s8_32_a_subscriber_sees_the_headers_and_who_it_was() {
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a.b").await.unwrap();
     client.subscribed().await;
-    let mut message = envelope("out", "a.b", "x");
+    let mut message = envelope("a.b", "x");
     message.meta.push("site", "1").unwrap();
     message.meta.push("site", "2").unwrap();
     message.meta.push("mqtt.qos", "1").unwrap();

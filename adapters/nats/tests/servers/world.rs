@@ -12,10 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, MemoryFabric, Outcome, Pattern, Reach, RetainPolicy,
-    Route, RouteId, Template, WEIDA,
+    AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, Outcome, Pattern, Route,
+    RouteId, Template, Topic, WEIDA,
 };
-use weida_core::Topic;
 use weida_nats::NATS;
 use weida_nats::client::{
     Broker, BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin, StreamOrigin,
@@ -181,19 +180,15 @@ impl World {
     }
 
     /// Waits until a route says this of its end at the broker.
-    pub(crate) async fn reaches(&self, route: &str, wanted: impl Fn(Reach) -> bool) {
-        let says = || self.fabric.reach_of(route).is_some_and(&wanted);
-        let last = || self.fabric.reach_of(route);
+    pub(crate) async fn reaches(&self, route: &str, wanted: impl Fn(ConnectionState) -> bool) {
+        let says = || self.fabric.state_of(route).is_some_and(&wanted);
+        let last = || self.fabric.state_of(route);
         assert!(eventually(says, PATIENCE).await, "{route}: {:?}", last());
     }
 
     pub(crate) async fn here(&self, route: &str) {
-        self.reaches(route, |reach| reach == Reach::Here).await;
-    }
-
-    pub(crate) fn lost(&self, route: &str) -> weida_bridge::LedgerSnapshot {
-        use weida_bridge::Fabric;
-        self.fabric.ledger(&RouteId::new(route)).unwrap().snapshot()
+        self.reaches(route, |reach| reach == ConnectionState::Connected)
+            .await;
     }
 
     /// Ends it as SIGKILL would: whatever was in its hands is gone.
@@ -209,23 +204,17 @@ impl World {
 }
 
 fn route(id: &str, pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> Route {
-    let direction = pattern.direction();
-    let space = match direction {
-        Direction::Ingress => WEIDA,
-        Direction::Egress => NATS,
+    let space = match pattern {
+        Pattern::Push | Pattern::Publish | Pattern::Request => WEIDA,
+        _ => NATS,
     };
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
         delivery,
         ack_on,
-        topic: Template::identity(&space),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
         max_message_bytes: 4 << 20,
         timeout: Some(Duration::from_secs(5)),
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::identity(&space))
     }
 }
 
@@ -234,7 +223,6 @@ fn source(route: Route, from: Origin) -> BrokerSource {
         route,
         broker: "n".into(),
         from,
-        drop_meta: Default::default(),
     }
 }
 
@@ -303,21 +291,20 @@ pub(crate) fn subject(text: &str) -> Subject {
     Subject::parse(text).unwrap()
 }
 
-pub(crate) fn envelope(route: &str, topic: &str, payload: impl Into<Bytes>) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
-    Envelope::new(RouteId::new(route), topic, payload.into(), Instant::now())
+pub(crate) fn envelope(topic: &str, payload: impl Into<Bytes>) -> Envelope {
+    let topic = Topic::new(&WEIDA, topic);
+    Envelope::new(topic, payload.into(), Instant::now())
 }
 
 /// Pushes a message through a route and waits for its end.
 pub(crate) async fn push(probe: &EgressProbe, envelope: Envelope) -> Outcome {
-    let settled = probe.push(envelope).await.unwrap();
-    timeout(PATIENCE, settled).await.unwrap()
+    timeout(PATIENCE, probe.push(envelope)).await.unwrap()
 }
 
 /// Asks through a route and waits for the answer.
 pub(crate) async fn request(probe: &EgressProbe, envelope: Envelope) -> Outcome {
-    let settled = probe.request(envelope, Instant::now() + PATIENCE).await;
-    timeout(PATIENCE, settled.unwrap()).await.unwrap()
+    let settled = probe.request(envelope, Instant::now() + PATIENCE);
+    timeout(PATIENCE, settled).await.unwrap()
 }
 
 /// The next message of a route.

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida_bridge::{AckOn, DeliveryClass, Direction, Fabric, Pattern, Route};
+use weida_bridge::{DeliveryClass, Fabric, Pattern};
 
 use super::config::{Config, Side, SocketConfig, SocketPattern};
 use super::demand::Subscriptions;
@@ -22,10 +22,10 @@ use super::publisher::Publisher;
 use super::puller::Puller;
 use super::pusher::Pusher;
 use super::requests::Requests;
-use super::sink::Sink;
+use super::sink::{Sink, Sinks};
 use super::station::Station;
 use super::subscriber::Subscriber;
-use super::workers::{Pending, Workers};
+use super::workers::Workers;
 use crate::context::{Context, lock};
 use crate::endpoint::{Endpoint, Role};
 use crate::engine::listen::open_tcp;
@@ -59,7 +59,7 @@ enum Job {
     Subscriber(Box<Subscriber>),
     Publisher(Box<Publisher>),
     Puller(Box<Puller>),
-    Pushers(Vec<Pusher>),
+    Pusher(Box<Pusher>),
     Requests(Box<Requests>),
     Workers(Box<Workers>),
 }
@@ -75,8 +75,21 @@ impl ZmqAdapter {
         let grants: Arc<[Grant]> = config.grants.clone().into();
         let mut works = Vec::new();
         for socket in &config.sockets {
-            let station = station(&config, socket, &fabric, &grants)?;
-            let job = job(&config, &station)?;
+            let ingress = config
+                .ingress
+                .iter()
+                .filter(|end| end.socket == socket.name);
+            let intakes = ingress.map(|end| Intake::new(end.clone(), socket, &*fabric));
+            let intakes = intakes.collect::<Result<Vec<_>, _>>()?;
+            let egress = config.egress.iter().filter(|end| end.socket == socket.name);
+            let sinks = egress.map(|end| Sink::new(end.clone(), socket, &*fabric));
+            let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
+            let station = Arc::new(Station {
+                sources: intakes.iter().map(|intake| intake.source.fork()).collect(),
+                sinks: sinks.iter().map(|sink| sink.handle.completer()).collect(),
+                ..station(&config, socket, &fabric, &grants)?
+            });
+            let job = job(&config, &station, intakes, sinks);
             works.push(Work { station, job });
         }
         Ok(Self {
@@ -318,10 +331,8 @@ impl Job {
             Self::Puller(job) => {
                 tasks.spawn(job.run(stop));
             }
-            Self::Pushers(jobs) => {
-                for job in jobs {
-                    tasks.spawn(job.run(stop.clone(), until.clone()));
-                }
+            Self::Pusher(job) => {
+                tasks.spawn(job.run(stop));
             }
             Self::Requests(job) => {
                 tasks.spawn(job.run(stop, until));
@@ -361,9 +372,15 @@ fn check(config: &Config) -> Result<(), ConfigError> {
         }
     }
     let mut taken: Vec<&Arc<str>> = Vec::new();
-    let ingress = config.ingress.iter().map(|it| (&it.route, &it.socket));
-    let egress = config.egress.iter().map(|it| (&it.route, &it.socket));
-    for (route, name) in ingress.chain(egress) {
+    let ingress = config
+        .ingress
+        .iter()
+        .map(|end| (&end.route, &end.socket, true));
+    let egress = config
+        .egress
+        .iter()
+        .map(|end| (&end.route, &end.socket, false));
+    for (route, name, is_source) in ingress.chain(egress) {
         let id = || route.id.clone();
         let Some(socket) = config.sockets.iter().find(|it| it.name == *name) else {
             return Err(ConfigError::NoSocket {
@@ -371,14 +388,23 @@ fn check(config: &Config) -> Result<(), ConfigError> {
                 socket: Arc::clone(name),
             });
         };
-        if socket.pattern.joins() != route.pattern {
-            return Err(ConfigError::Pair {
+        let (fits, role): (&[Pattern], _) = match (is_source, route.is_request) {
+            (true, false) => (&[Pattern::Publish, Pattern::Push], "a source of messages"),
+            (true, true) => (&[Pattern::Request], "a source of requests"),
+            (false, false) => (
+                &[Pattern::Subscribe, Pattern::Pull],
+                "a destination of messages",
+            ),
+            (false, true) => (&[Pattern::Reply], "a destination of requests"),
+        };
+        if !fits.contains(&socket.pattern.joins()) {
+            return Err(ConfigError::Role {
                 route: id(),
                 socket: socket.pattern.as_str(),
-                weida: route.pattern,
+                role,
             });
         }
-        if !keeps(route) {
+        if route.delivery != DeliveryClass::AtMostOnce {
             return Err(ConfigError::Promise { route: id() });
         }
         if socket.pattern.has_one_taker() {
@@ -394,19 +420,12 @@ fn check(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Nothing above `sent` can be known of a ZeroMQ peer, except by its answer. [reconciled 4]
-fn keeps(route: &Route) -> bool {
-    let answers = matches!(route.pattern, Pattern::Request | Pattern::Reply);
-    let level = route.ack_on == AckOn::Sent || (answers && route.ack_on == AckOn::Reply);
-    route.delivery == DeliveryClass::AtMostOnce && level
-}
-
 fn station(
     config: &Config,
     socket: &SocketConfig,
     fabric: &Arc<dyn Fabric>,
     grants: &Arc<[Grant]>,
-) -> Result<Arc<Station>, ConfigError> {
+) -> Result<Station, ConfigError> {
     let is_listener = matches!(socket.side, Side::Listener(_));
     let metrics = Arc::new(SocketMetrics::new(is_listener, Instant::now()));
     let context = Context::new();
@@ -438,23 +457,18 @@ fn station(
     if let Some(door) = door {
         let _: Result<(), _> = door.socket.set(Arc::downgrade(&handle.shared)); // there is one
     }
-    let uses = |name: &Arc<str>| *name == socket.name;
-    let ingress = config.ingress.iter().filter(|it| uses(&it.socket));
-    let egress = config.egress.iter().filter(|it| uses(&it.socket));
-    let routes = ingress
-        .map(|it| (Direction::Ingress, it.route.id.clone()))
-        .chain(egress.map(|it| (Direction::Egress, it.route.id.clone())));
-    Ok(Arc::new(Station {
+    Ok(Station {
         config: socket.clone(),
         early_events: Mutex::new(Some(handle.monitor(u32::MAX))),
         socket: handle,
         metrics,
         fabric: Arc::clone(fabric),
         grants: Arc::clone(grants),
-        routes: routes.collect(),
+        sources: Vec::new(),
+        sinks: Vec::new(),
         context,
         known: Mutex::new(HashMap::new()),
-    }))
+    })
 }
 
 /// The options as configured, with those that the bridge decides itself.
@@ -482,21 +496,9 @@ fn options(socket: &SocketConfig) -> SocketOptions {
     options
 }
 
-fn job(config: &Config, station: &Arc<Station>) -> Result<Job, ConfigError> {
-    let pattern = station.config.pattern;
-    let largest = station.config.max_message_bytes;
-    let uses = |name: &Arc<str>| *name == station.config.name;
-    let mut intakes = Vec::new();
-    for route in config.ingress.iter().filter(|it| uses(&it.socket)) {
-        let intake = Intake::new(route.clone(), pattern, largest, &*station.fabric)?;
-        intakes.push(intake);
-    }
-    let mut sinks = Vec::new();
-    for route in config.egress.iter().filter(|it| uses(&it.socket)) {
-        sinks.push(Sink::new(route.clone(), largest, &*station.fabric)?);
-    }
+fn job(config: &Config, station: &Arc<Station>, mut intakes: Vec<Intake>, sinks: Vec<Sink>) -> Job {
     let station = Arc::clone(station);
-    Ok(match pattern.joins() {
+    match station.config.pattern.joins() {
         Pattern::Publish if !intakes.is_empty() => {
             Job::Subscriber(Box::new(Subscriber::new(station, intakes)))
         }
@@ -506,7 +508,7 @@ fn job(config: &Config, station: &Arc<Station>) -> Result<Job, ConfigError> {
             let subscriptions = Subscriptions::new(config.limits, routes);
             Job::Publisher(Box::new(Publisher {
                 station,
-                sinks,
+                sinks: Sinks::new(sinks),
                 subscriptions,
             }))
         }
@@ -515,11 +517,8 @@ fn job(config: &Config, station: &Arc<Station>) -> Result<Job, ConfigError> {
             None => Job::Idle,
         },
         Pattern::Pull if !sinks.is_empty() => {
-            let pusher = |sink| Pusher {
-                station: Arc::clone(&station),
-                sink,
-            };
-            Job::Pushers(sinks.into_iter().map(pusher).collect())
+            let sinks = Sinks::new(sinks);
+            Job::Pusher(Box::new(Pusher { station, sinks }))
         }
         Pattern::Request => match intakes.pop() {
             Some(intake) => Job::Requests(Box::new(Requests {
@@ -529,11 +528,9 @@ fn job(config: &Config, station: &Arc<Station>) -> Result<Job, ConfigError> {
             })),
             None => Job::Idle,
         },
-        Pattern::Reply if !sinks.is_empty() => Job::Workers(Box::new(Workers {
-            station,
-            sinks,
-            pending: Pending::default(),
-        })),
+        Pattern::Reply if !sinks.is_empty() => {
+            Job::Workers(Box::new(Workers::new(station, Sinks::new(sinks))))
+        }
         _ => Job::Idle,
-    })
+    }
 }

@@ -313,8 +313,6 @@ pub struct EgressRoute {
     pub route: Route,
     /// Name of the socket.
     pub socket: Arc<str>,
-    /// The weida filter of the route's source; `#` for everything.
-    pub filter: Box<str>,
     /// Which frames a message becomes.
     pub frames: FrameLayout,
     /// How topics that are no text crossed.
@@ -332,7 +330,6 @@ impl EgressRoute {
         Self {
             route,
             socket: socket.into(),
-            filter: "#".into(),
             frames,
             topic_encoding: TopicEncoding::Refuse,
             strict_prefixes: false,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use weida_bridge::{Route, WEIDA};
 use weida_core::Filter;
 
 use super::config::{EgressRoute, Limits};
@@ -41,10 +42,7 @@ impl Subscriptions {
         routes: impl IntoIterator<Item = &'a EgressRoute>,
     ) -> Self {
         let source = |route: &EgressRoute| Source {
-            whole: match &*route.filter {
-                "" => Filter::new("#").unwrap_or_default(),
-                filter => Filter::new(filter.to_owned()).unwrap_or_default(),
-            },
+            whole: weida_filter(&route.route),
             strict: route.strict_prefixes,
             is_plain: route.route.topic.is_identity()
                 && route.topic_encoding == TopicEncoding::Refuse
@@ -171,6 +169,13 @@ impl Subscriptions {
     }
 }
 
+/// Returns the filter of a route's source in weida's syntax, or `#` if it has no equivalent.
+fn weida_filter(route: &Route) -> Filter {
+    let filter = Some(&route.filter).filter(|filter| !filter.is_empty());
+    let filter = filter.and_then(|filter| route.source_syntax.filter_to(&WEIDA, filter).ok());
+    Filter::new(filter.unwrap_or_else(|| "#".to_owned())).unwrap_or_default()
+}
+
 impl Source {
     fn serves(&self, prefix: &[u8]) -> Serves {
         if self.is_plain {
@@ -183,32 +188,16 @@ impl Source {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::{
-        AckOn, DeliveryClass, Direction, Pattern, RetainPolicy, Route, RouteId, Template,
-    };
+    use weida_bridge::Template;
 
     use super::super::frames::FrameLayout;
     use super::super::names::ZEROMQ;
     use super::*;
 
     fn route(filter: &str, topic: &str) -> EgressRoute {
-        let route = Route {
-            id: RouteId::new("out"),
-            direction: Direction::Egress,
-            pattern: Pattern::Subscribe,
-            delivery: DeliveryClass::AtMostOnce,
-            ack_on: AckOn::Sent,
-            topic: Template::parse(topic, &ZEROMQ).unwrap(),
-            labels: false,
-            retain: RetainPolicy::AsPublished,
-            max_message_bytes: 1024,
-            timeout: None,
-            loss: Vec::new(),
-        };
-        EgressRoute {
-            filter: filter.into(),
-            ..EgressRoute::new(route, "quotes", FrameLayout::TopicPayload)
-        }
+        let mut route = Route::new("out".into(), Template::parse(topic, &ZEROMQ).unwrap());
+        route.filter = filter.into();
+        EgressRoute::new(route, "quotes", FrameLayout::TopicPayload)
     }
 
     fn asked(subscriptions: &Subscriptions) -> Vec<String> {

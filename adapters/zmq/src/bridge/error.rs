@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weida_bridge::{FabricError, Pattern, RouteId};
+use weida_bridge::{FabricError, RouteId};
 
 use crate::error::Error;
 
@@ -24,15 +24,15 @@ pub enum ConfigError {
         /// The name.
         socket: Arc<str>,
     },
-    /// A side that drops with one that waits, or a promise that is not there. [zmq 17.2]
-    #[error("route {route}: a {socket} socket cannot be paired with the weida pattern {weida:?}")]
-    Pair {
+    /// The socket type cannot play the role that the route needs.
+    #[error("route {route}: a {socket} socket cannot be {role}")]
+    Role {
         /// The route.
         route: RouteId,
-        /// What the socket is.
+        /// The socket type.
         socket: &'static str,
-        /// What the route wants of weida.
-        weida: Pattern,
+        /// The role, such as `a source of requests`.
+        role: &'static str,
     },
     /// ZeroMQ acknowledges nothing.
     #[error("route {route}: ZeroMQ has no acknowledgements, so delivery must be at-most-once")]

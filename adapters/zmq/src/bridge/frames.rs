@@ -4,6 +4,8 @@ use bytes::Bytes;
 use ciborium_ll::{Decoder, Encoder, Header};
 use weida_bridge::{DropCause, Envelope};
 
+use crate::zmtp::Frames;
+
 /// Content type of frames that travel as a CBOR array of byte strings.
 pub(super) const FRAMES_TYPE: &str = "application/zmq-frames+cbor";
 
@@ -141,12 +143,14 @@ impl FrameLayout {
     }
 
     /// The frames that a message from weida becomes; `topic` is asked for only where it is needed.
-    pub(super) fn write(&self, envelope: &Envelope, topic: Bytes) -> Result<Vec<Bytes>, DropCause> {
+    pub(super) fn write(&self, envelope: &Envelope, topic: Bytes) -> Result<Frames, DropCause> {
         let payload = &envelope.payload;
         match self {
-            Self::Single => Ok(vec![payload.clone()]),
-            Self::TopicPayload => Ok(vec![topic, payload.clone()]),
-            Self::Cbor => decode(payload).ok_or(DropCause::BadPayload),
+            Self::Single => Ok(Frames::one(payload.clone())),
+            Self::TopicPayload => Ok(Frames::many(vec![topic, payload.clone()])),
+            Self::Cbor => decode(payload)
+                .map(Frames::many)
+                .ok_or(DropCause::BadPayload),
             Self::Parts(parts) => {
                 let frame = |part: &FramePart| match part {
                     FramePart::Payload => payload.clone(),
@@ -161,7 +165,7 @@ impl FrameLayout {
                     FramePart::Meta(name) => owned(header(envelope, name)),
                     FramePart::Text(text) => owned(Some(text)),
                 };
-                Ok(parts.iter().map(frame).collect())
+                Ok(Frames::many(parts.iter().map(frame).collect()))
             }
         }
     }
@@ -217,7 +221,7 @@ fn header<'a>(envelope: &'a Envelope, name: &str) -> Option<&'a str> {
     }
 }
 
-fn encode(frames: &[Bytes]) -> Bytes {
+pub(super) fn encode(frames: &[Bytes]) -> Bytes {
     let octets: usize = frames.iter().map(Bytes::len).sum();
     let mut out = Vec::with_capacity(octets + 9 * (frames.len() + 1));
     let mut encoder = Encoder::from(&mut out);
@@ -261,8 +265,7 @@ fn pull(payload: &Bytes, at: &mut usize) -> Option<Header> {
 mod tests {
     use proptest::prelude::*;
     use tokio::time::Instant;
-    use weida_bridge::RouteId;
-    use weida_core::Topic;
+    use weida_bridge::Topic;
 
     use super::*;
 
@@ -274,7 +277,7 @@ mod tests {
     }
 
     fn envelope(payload: Bytes) -> Envelope {
-        Envelope::new(RouteId::new("r"), Topic::default(), payload, Instant::now())
+        Envelope::new(Topic::default(), payload, Instant::now())
     }
 
     /// A message of other frames than the route expects is refused whole, never cut or joined.
@@ -302,7 +305,7 @@ mod tests {
         );
         assert_eq!(
             FrameLayout::Cbor.write(&envelope(read.payload), Bytes::new()),
-            Ok(all)
+            Ok(Frames::many(all))
         );
         for bad in [
             &b""[..],
@@ -334,7 +337,7 @@ mod tests {
         let mut message = envelope(Bytes::from_static(b"21"));
         message.meta.push("site", "7").unwrap();
         let written = layout.write(&message, Bytes::from_static(b"a.b")).unwrap();
-        assert_eq!(written, frames(&["a.b", "v1", "21", "7", ""]));
+        assert_eq!(written.into_vec(), frames(&["a.b", "v1", "21", "7", ""]));
         assert_eq!(FrameLayout::parts(["{topic}"]), Err(LayoutError::Payload));
         for unknown in ["{payloads}", "a{topic}", "{meta.}", "{", "{{topic}}"] {
             let refused = FrameLayout::parts([unknown, "{payload}"]);

@@ -1,181 +1,209 @@
-//! From the frames of one message to the envelope of one route.
+//! Converts the ZeroMQ messages of a socket into envelopes for one route.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tower_service::Service;
 use tracing::warn;
-use weida_bridge::{Captures, DropCause, Envelope, Fabric, FabricError, Ledger, RouteService};
-use weida_core::Topic;
+use weida_bridge::{Ack, DropCause, Envelope, Fabric, Outcome, SourceHandle, Topic};
 
-use super::config::{IngressRoute, SocketPattern};
+use super::config::{IngressRoute, SocketConfig};
 use super::error::ConfigError;
-use super::frames::{FRAMES_TYPE, Read};
+use super::frames::{FRAMES_TYPE, Read, encode};
 use super::names::ZEROMQ;
 use super::station::Known;
 
-/// Payloads below this are copied: each would otherwise hold the buffer it was read into, of up to 128 KiB, for as long as it
-/// waits in a route.
+/// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
 const COPIED_BELOW_BYTES: usize = 32 * 1024;
 
-/// One route that a socket feeds.
+/// The source end of one route.
 #[derive(Debug)]
 pub(super) struct Intake {
     pub(super) config: IngressRoute,
-    pub(super) service: RouteService,
-    ledger: Arc<Ledger>,
-    /// Largest payload taken: the socket reads a little more, for topic and way back.
+    pub(super) source: SourceHandle,
+    /// The largest payload. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
-    /// Whether the first frame is a topic whatever the layout.
+    /// Whether the first frame is a topic in every layout.
     has_topics: bool,
-    /// Whether it was said that messages have other frames than the route reads.
-    told: bool,
-    /// The last topic mapped: sources have few.
+    warned_about_frames: bool,
+    /// The last topic frame and its topic.
     last: Option<(Bytes, Topic)>,
+    /// Always empty, because ZeroMQ has no acknowledgements.
+    acks: Vec<Ack>,
+}
+
+/// Why a message cannot be converted.
+#[derive(Debug)]
+pub(super) struct Unconvertible {
+    pub(super) cause: DropCause,
+    reason: String,
+}
+
+impl Unconvertible {
+    fn new(cause: DropCause, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        Self { cause, reason }
+    }
 }
 
 impl Intake {
     pub(super) fn new(
         config: IngressRoute,
-        pattern: SocketPattern,
-        max_message_bytes: usize,
+        socket: &SocketConfig,
         fabric: &dyn Fabric,
     ) -> Result<Self, ConfigError> {
         let route = config.route.id.clone();
-        let failed = |source| ConfigError::Fabric {
-            route: route.clone(),
-            source,
-        };
+        let source = fabric.source(&route);
         Ok(Self {
-            service: fabric.ingress(&route).map_err(failed)?,
-            ledger: fabric.ledger(&route).map_err(failed)?,
-            max_message_bytes,
-            has_topics: pattern.has_topics(),
-            told: false,
+            source: source.map_err(|source| ConfigError::Fabric { route, source })?,
+            max_message_bytes: socket.max_message_bytes,
+            has_topics: socket.pattern.has_topics(),
+            warned_about_frames: false,
             last: None,
+            acks: Vec::new(),
             config,
         })
     }
 
-    /// Waits until the route takes one more message.
-    ///
-    /// # Cancel safety
-    /// Readiness that was given stays.
-    pub(super) async fn ready(&mut self) -> Result<(), FabricError> {
-        self.service.ready().await.map(drop)
-    }
-
-    /// Hands a message to the route, which was asked for a place before. What cannot be handed over is counted there.
-    pub(super) fn take(&mut self, known: &Known, frames: &[Bytes]) {
-        match self.envelope(known, frames) {
-            // Called is taken; what becomes of it is counted by the route, and ZeroMQ hears nothing of it.
-            Ok(envelope) => drop(self.service.call(envelope)),
-            Err(cause) => self.lose(frames, cause),
+    /// Adds a message to the backlog, or reports why it cannot be converted.
+    pub(super) fn push(&mut self, peer: &Known, frames: &[Bytes], now: Instant) {
+        match self.envelope(peer, frames, now) {
+            Ok(envelope) => self.source.push(None, envelope),
+            // A dead letter could be replayed, which would bypass the grant.
+            Err(error) if error.cause == DropCause::NotAuthorized => {
+                self.discard(frames, &Outcome::Dropped(error.cause));
+            }
+            Err(Unconvertible { cause, reason }) => {
+                let remains = self.remains(peer, frames, now);
+                self.source.reject(None, remains, cause, reason);
+            }
         }
     }
 
-    /// Counts a message that ends here.
-    pub(super) fn lose(&self, frames: &[Bytes], cause: DropCause) {
-        let payload = frames.last().map_or(0, Bytes::len);
-        self.ledger.lost(payload, cause);
+    /// Counts a message that ends in the adapter.
+    pub(super) fn discard(&self, frames: &[Bytes], outcome: &Outcome) {
+        let payload_bytes = frames.last().map_or(0, Bytes::len);
+        self.source.discard(payload_bytes, outcome);
     }
 
-    /// Counts a request whose peer left before it was looked at.
-    pub(super) fn expire(&self, frames: &[Bytes]) {
-        self.ledger
-            .born(frames.last().map_or(0, Bytes::len))
-            .expired();
+    /// Hands the backlog to the route. Returns `Ready` once all of it is admitted.
+    pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.source.backlog() > 0 {
+            let progress = self.source.poll_acks(cx, &mut self.acks);
+            if progress.is_pending() && self.source.backlog() > 0 {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(())
     }
 
-    /// What a message becomes, or why it cannot cross.
+    /// Waits until the route has admitted the whole backlog. Cancel safe.
+    pub(super) async fn flush(&mut self) {
+        poll_fn(|cx| self.poll_flush(cx)).await;
+    }
+
+    /// Converts the frames of one message.
     pub(super) fn envelope(
         &mut self,
-        known: &Known,
+        peer: &Known,
         frames: &[Bytes],
-    ) -> Result<Envelope, DropCause> {
+        now: Instant,
+    ) -> Result<Envelope, Unconvertible> {
         let read = self.config.frames.read(frames, self.has_topics);
-        if read.is_err() {
-            self.tell_once(frames.len());
+        // The grant applies to the topic frame even if the layout treats it as a payload.
+        let claimed = frames.first().filter(|_| self.has_topics);
+        let claimed = claimed.or(read.as_ref().ok().map(|read| &read.topic));
+        if !peer.may_publish(claimed.map_or(&[], |topic| topic)) {
+            return Err(Unconvertible::new(DropCause::NotAuthorized, ""));
         }
         let Read {
             topic,
             payload,
             is_frames,
-        } = read?;
-        // What the peer published under, whatever becomes of that frame here.
-        let claimed = frames.first().filter(|_| self.has_topics);
-        if !known.may_publish(claimed.unwrap_or(&topic)) {
-            return Err(DropCause::NotAuthorized);
-        }
+        } = read.map_err(|cause| self.wrong_frames(cause, frames.len()))?;
         if payload.len() > self.max_message_bytes {
-            return Err(DropCause::TooLarge);
+            let (size, limit) = (payload.len(), self.max_message_bytes);
+            let reason = format!(
+                "the payload has {size} bytes; `max_message_bytes` of socket {:?} is {limit}",
+                self.config.socket
+            );
+            return Err(Unconvertible::new(DropCause::TooLarge, reason));
         }
         let payload = if payload.len() < COPIED_BELOW_BYTES && !is_frames {
             Bytes::copy_from_slice(&payload)
         } else {
             payload
         };
-        let route = &self.config.route;
-        let mut envelope =
-            Envelope::new(route.id.clone(), Topic::default(), payload, Instant::now());
+        let mut envelope = Envelope::new(self.topic(&topic)?, payload, now);
         if is_frames {
             envelope.content_type = Some(FRAMES_TYPE.into());
         }
-        if route.labels {
-            let principal = known.session.principal.as_ref();
-            let claimed = (!known.session.foreign.is_empty()).then_some(&*known.session.foreign);
+        if self.config.route.labels {
+            let principal = peer.session.principal.as_ref();
+            let routing_id = Some(&*peer.session.foreign).filter(|id| !id.is_empty());
             for (name, value) in [
-                ("gateway.principal", principal.map(|it| it.as_str())),
-                ("zmq.routing-id", claimed),
+                ("gateway.principal", principal.map(|name| name.as_str())),
+                ("zmq.routing-id", routing_id),
             ] {
                 if let Some(value) = value {
-                    let pushed = envelope.meta.push(name, value);
-                    pushed.map_err(|_| DropCause::MetaTooLarge)?;
+                    envelope.meta.push(name, value).map_err(|error| {
+                        Unconvertible::new(DropCause::MetaTooLarge, error.to_string())
+                    })?;
                 }
             }
         }
-        envelope.session = Some(Arc::clone(&known.session));
-        envelope.topic = self.topic(&topic, &envelope, known)?;
+        envelope.session = Some(Arc::clone(&peer.session));
         Ok(envelope)
     }
 
-    /// A source whose messages are built otherwise loses every one: whoever set it up has to hear why, and once is enough.
-    fn tell_once(&mut self, frames: usize) {
-        if std::mem::replace(&mut self.told, true) {
-            return;
-        }
-        warn!(
-            route = %self.config.route.id,
-            frames,
-            expected = self.config.frames.expected(),
-            "dropping messages whose frame count does not match the route's `frames` setting; \
-             \"single\" reads one frame, \"topic-payload\" two, \"cbor\" any number"
-        );
+    /// Builds the dead letter of an unconvertible message. If the frames do not match the layout,
+    /// its payload holds all of them as a CBOR array.
+    fn remains(&self, peer: &Known, frames: &[Bytes], now: Instant) -> Envelope {
+        let read = self.config.frames.read(frames, self.has_topics);
+        let read = read.unwrap_or_else(|_| Read {
+            topic: match frames {
+                [topic, ..] if self.has_topics => topic.clone(),
+                _ => Bytes::new(),
+            },
+            payload: encode(frames),
+            is_frames: true,
+        });
+        let name = self.config.topic_encoding.read(&read.topic);
+        let name = name.unwrap_or_else(|_| String::from_utf8_lossy(&read.topic));
+        let payload = Bytes::copy_from_slice(&read.payload);
+        let mut envelope = Envelope::new(Topic::new(&ZEROMQ, &*name), payload, now);
+        envelope.content_type = read.is_frames.then(|| FRAMES_TYPE.into());
+        envelope.session = Some(Arc::clone(&peer.session));
+        envelope
     }
 
-    fn topic(
-        &mut self,
-        frame: &Bytes,
-        envelope: &Envelope,
-        known: &Known,
-    ) -> Result<Topic, DropCause> {
-        if let Some((_, topic)) = self.last.as_ref().filter(|(known, _)| known == frame) {
+    /// Describes a frame count that does not match the layout, and logs the first one.
+    fn wrong_frames(&mut self, cause: DropCause, frames: usize) -> Unconvertible {
+        let expected = self.config.frames.expected();
+        if !std::mem::replace(&mut self.warned_about_frames, true) {
+            warn!(
+                route = %self.config.route.id,
+                frames,
+                expected,
+                "dropping messages whose frame count does not match the route's `frames` setting; \
+                 \"single\" reads one frame, \"topic-payload\" two, \"cbor\" any number"
+            );
+        }
+        let reason = format!("the message has {frames} frames, but `frames` expects {expected}");
+        Unconvertible::new(cause, reason)
+    }
+
+    fn topic(&mut self, frame: &Bytes) -> Result<Topic, Unconvertible> {
+        if let Some((_, topic)) = self.last.as_ref().filter(|(last, _)| last == frame) {
             return Ok(topic.clone());
         }
-        let name = self.config.topic_encoding.read(frame)?;
-        let principal = known.session.principal.as_ref();
-        let captures = Captures::new(&ZEROMQ, "", &name)
-            .meta(&envelope.meta)
-            .user(principal.and_then(|it| it.user_name()));
-        let template = &self.config.route.topic;
-        let mapped = template.render(&captures);
-        let mapped = mapped.map_err(|error| error.cause())?;
-        let topic = Topic::new(mapped).map_err(|_| DropCause::NameTooLong)?;
-        // What else a name is made of differs from one sender to the next.
-        if !template.uses_user() && !template.as_str().contains("{meta.") {
-            self.last = Some((Bytes::copy_from_slice(frame), topic.clone()));
-        }
+        let name = self.config.topic_encoding.read(frame).map_err(|cause| {
+            Unconvertible::new(cause, "the topic is not UTF-8; set `topic_encoding`")
+        })?;
+        let topic = Topic::new(&ZEROMQ, &*name);
+        self.last = Some((Bytes::copy_from_slice(frame), topic.clone()));
         Ok(topic)
     }
 }

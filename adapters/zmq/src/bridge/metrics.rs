@@ -96,12 +96,12 @@ labels! {
 }
 
 /// How the other side of a socket is, as it sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// `running`, `connecting` or `broken`.
     pub state: &'static str,
     /// Why it is not running.
-    pub reason: Option<&'static str>,
+    pub reason: Option<String>,
     /// Since when.
     pub since: Instant,
 }
@@ -137,7 +137,7 @@ impl SocketMetrics {
             is_listener,
             status: Mutex::new(Status {
                 state: "connecting",
-                reason: Some("not connected yet"),
+                reason: Some("not connected yet".to_owned()),
                 since: now,
             }),
             peers: Counter::default(),
@@ -157,7 +157,10 @@ impl SocketMetrics {
     /// How the other side is; of no meaning for a listener.
     #[must_use]
     pub fn status(&self) -> Status {
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Peers refused with this reason.
@@ -186,16 +189,16 @@ impl SocketMetrics {
     pub(super) fn set_status(
         &self,
         state: &'static str,
-        reason: Option<&'static str>,
+        reason: Option<&str>,
         now: Instant,
     ) -> bool {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
-        if (status.state, status.reason) == (state, reason) {
+        if (status.state, status.reason.as_deref()) == (state, reason) {
             return false;
         }
         *status = Status {
             state,
-            reason,
+            reason: reason.map(str::to_owned),
             since: now,
         };
         true

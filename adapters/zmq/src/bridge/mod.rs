@@ -40,3 +40,14 @@ pub use error::{BindError, ConfigError, RunError};
 pub use frames::{FrameLayout, FramePart, LayoutError};
 pub use grants::{Grant, Who};
 pub use names::{TopicEncoding, ZEROMQ};
+
+/// The most messages that move between a socket and a route at once.
+const BATCH_MESSAGES: usize = 128;
+
+/// Charges a batch to the task's budget, so that the tasks that empty the queues get to run before
+/// the queues overflow.
+async fn pace(messages: usize) {
+    for _ in 0..messages {
+        tokio::task::consume_budget().await;
+    }
+}

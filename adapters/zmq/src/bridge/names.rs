@@ -65,7 +65,7 @@ pub(super) enum Serves {
     By(Filter),
     /// Nothing that begins so can come.
     Nothing,
-    /// The prefix is no text, or longer than a filter may be.
+    /// The prefix is not UTF-8.
     BadPrefix,
     /// It ends in the middle of a segment and the route is strict.
     MidSegment,
@@ -77,14 +77,15 @@ pub(super) fn serving(whole: &Filter, prefix: &[u8], strict: bool) -> Serves {
     let Ok(prefix) = std::str::from_utf8(prefix) else {
         return Serves::BadPrefix;
     };
+    // A prefix that is too long for a weida filter is matched by the socket alone.
     let Ok(cover) = ZEROMQ.prefix_cover(&WEIDA, prefix) else {
-        return Serves::BadPrefix;
+        return Serves::By(whole.clone());
     };
     if strict && cover.obligation == Obligation::Refilter {
         return Serves::MidSegment;
     }
     if is_within(&cover.filter, whole) {
-        return Filter::new(cover.filter).map_or(Serves::BadPrefix, Serves::By);
+        return Serves::By(Filter::new(cover.filter).unwrap_or_else(|_| whole.clone()));
     }
     if do_meet(&cover.filter, whole) {
         Serves::By(whole.clone())
@@ -186,7 +187,7 @@ mod tests {
         assert_eq!(serving(&all, &[b'a'; 400], false), by("#"));
         assert_eq!(
             serving(&all, &[&[b'a'; 400][..], b"."].concat(), false),
-            Serves::BadPrefix
+            by("#")
         );
         let plant = Filter::new("plant.*.temp").unwrap();
         assert_eq!(serving(&plant, b"plant.", false), by("plant.*.temp"));

@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Delivery, DropCause, Outcome};
+use weida_bridge::{Delivery, DeliveryId, DropCause, Outcome};
 
+use super::BATCH_MESSAGES;
 use super::demand::Subscriptions;
 use super::metrics::Reason;
-use super::sink::{Ready, Sink, next_of};
+use super::sink::Sinks;
 use super::station::Station;
 use crate::context::lock;
-use crate::core::{PeerKey, Received};
+use crate::core::{Copies, PeerKey, Received};
+use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
 use crate::zmtp::Frames;
@@ -24,7 +26,7 @@ use crate::zmtp::Frames;
 #[derive(Debug)]
 pub(super) struct Publisher {
     pub(super) station: Arc<Station>,
-    pub(super) sinks: Vec<Sink>,
+    pub(super) sinks: Sinks,
     pub(super) subscriptions: Subscriptions,
 }
 
@@ -37,11 +39,11 @@ impl Publisher {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let station = Arc::clone(&self.station);
         let mut ends = station.socket.monitor(EventKind::Disconnected as u32);
-        let (mut missed, mut turn, mut flows) = (0, 0, true);
+        let (mut missed, mut batch) = (0, Vec::new());
         loop {
             // Neither subscribers nor publishers may keep the other ones waiting, so no branch goes first.
             tokio::select! {
-                () = stop.cancelled() => break,
+                () = stop.cancelled() => return,
                 event = station.recv_event() => match event {
                     Some(event) => self.heard(event),
                     None => return,
@@ -50,10 +52,10 @@ impl Publisher {
                 end = ends.next() => if let Some(peer) = end.and_then(|it| it.peer) {
                     self.left(&[peer.connection]);
                 },
-                next = next_of(&mut self.sinks, &mut turn), if flows => match next {
-                    Some((at, delivery)) => self.publish(at, delivery),
-                    None => flows = false,
-                },
+                route = self.sinks.recv_many(&mut batch, BATCH_MESSAGES) => {
+                    self.publish(route, &batch);
+                    super::pace(batch.drain(..).count()).await;
+                }
             }
             if ends.dropped() > missed {
                 missed = ends.dropped();
@@ -61,15 +63,6 @@ impl Publisher {
                 let connected = lock(&station.socket.shared.core).connections();
                 gone.retain(|connection| !connected.contains(connection));
                 self.left(&gone);
-            }
-        }
-        // What was taken from weida before the stop still goes out.
-        for at in 0..self.sinks.len() {
-            self.sinks[at].deliveries.close();
-            while let Some(delivery) = self.sinks[at].deliveries.try_next() {
-                self.publish(at, delivery);
-                // Else more would come at once than the queues of subscribers hold.
-                tokio::task::consume_budget().await;
             }
         }
     }
@@ -118,6 +111,9 @@ impl Publisher {
             self.left(&[peer.connection]);
         }
         self.count();
+        for sink in &self.sinks.routes {
+            sink.handle.retry_now();
+        }
         Ok(())
     }
 
@@ -135,7 +131,7 @@ impl Publisher {
     /// Says what is needed of each source; false when one takes no subscriptions.
     fn ask_weida(&self) -> bool {
         let mut taken = true;
-        for (at, sink) in self.sinks.iter().enumerate() {
+        for (at, sink) in self.sinks.routes.iter().enumerate() {
             let needed = self.subscriptions.needed(at);
             let route = &sink.config.route.id;
             taken &= self.station.fabric.want(route, &needed).is_ok();
@@ -146,22 +142,31 @@ impl Publisher {
     fn count(&self) {
         let total = self.subscriptions.total() as u64;
         self.station.metrics.subscriptions.set(total);
+        for sink in &self.sinks.routes {
+            sink.handle.set_has_consumers(total > 0);
+        }
     }
 
-    fn publish(&self, at: usize, delivery: Delivery) {
-        let Some(Ready { frames, settle }) = self.sinks[at].prepare(delivery) else {
-            return;
-        };
-        let sent = lock(&self.station.socket.shared.core).publish_counted(Frames::many(frames));
-        settle.settle(match sent {
-            Ok(copies) if copies.queued + copies.dropped == 0 => {
-                Outcome::Dropped(DropCause::NoSubscriber)
-            }
-            Ok(copies) => Outcome::Fanned {
-                copies: copies.queued,
-                dropped: copies.dropped,
-            },
-            Err(_closed) => Outcome::Dropped(DropCause::Shutdown),
-        });
+    fn publish(&mut self, route: usize, batch: &[Delivery]) {
+        let sink = &mut self.sinks.routes[route];
+        let prepare = |delivery: &Delivery| Some((delivery.id, sink.prepare(delivery)?));
+        let messages: Vec<(DeliveryId, Frames)> = batch.iter().filter_map(prepare).collect();
+        let mut core = lock(&self.station.socket.shared.core);
+        let publish = |(id, frames)| (id, outcome(core.publish_counted(frames)));
+        let results: Vec<_> = messages.into_iter().map(publish).collect();
+        drop(core);
+        sink.handle.complete(results);
+    }
+}
+
+fn outcome(published: Result<Copies, Error>) -> Outcome {
+    let Ok(Copies { queued, dropped }) = published else {
+        return Outcome::Unavailable;
+    };
+    match (queued, dropped) {
+        (0, 0) => Outcome::Dropped(DropCause::NoSubscriber),
+        // PUB drops at the high-water mark. Waiting for one subscriber would stall all others.
+        (0, _) => Outcome::Dropped(DropCause::QueueFull),
+        (copies, dropped) => Outcome::Fanned { copies, dropped },
     }
 }

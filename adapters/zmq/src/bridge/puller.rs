@@ -1,6 +1,7 @@
-//! PULL: what foreign pushers send is pushed to a weida puller. [zmq 17.2 B3]
+//! A PULL socket as the source of a route.
 //!
-//! A message is read when the route has a place for it: a full weida side stops the reading, and in the end the pusher waits.
+//! The socket is read only while the route has admitted everything read before, so a full route
+//! applies backpressure to the PUSH peers.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use super::intake::Intake;
 use super::station::Station;
 use crate::message::Message;
 
-/// Everything that one PULL does.
+/// The task of a PULL socket.
 #[derive(Debug)]
 pub(super) struct Puller {
     pub(super) station: Arc<Station>,
@@ -19,36 +20,32 @@ pub(super) struct Puller {
 
 impl Puller {
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let station = Arc::clone(&self.station);
         loop {
             let next = async {
-                self.intake.ready().await.ok()?;
-                station.recv().await
+                self.intake.flush().await;
+                self.station.recv().await
             };
             let message = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 message = next => message,
             };
-            // The route has ended, or the socket is closed.
             let Some(message) = message else { return };
-            self.take(&message);
+            super::pace(self.read_batch(message)).await;
         }
-        // What has arrived was taken off its pusher: it goes on while the route has places.
-        let mut left = station.socket.shared.waiting_in();
-        while left > 0 && self.intake.ready().await.is_ok() {
-            let Some(message) = station.try_recv() else {
-                return;
-            };
-            self.take(&message);
-            left -= 1;
+        // Peers do not resend the messages that the socket has already received.
+        let mut left = self.station.socket.shared.waiting_in();
+        self.intake.flush().await;
+        while left > 0
+            && let Some(message) = self.station.try_recv()
+        {
+            left = left.saturating_sub(self.read_batch(message));
+            self.intake.flush().await;
         }
     }
 
-    fn take(&mut self, message: &Message) {
-        if let Some(peer) = &message.peer {
-            let known = self.station.known(peer);
-            self.intake.take(&known, message.frames());
-        }
+    fn read_batch(&mut self, first: Message) -> usize {
+        let Self { station, intake } = self;
+        station.read_batch(first, |peer, frames, now| intake.push(peer, frames, now))
     }
 }

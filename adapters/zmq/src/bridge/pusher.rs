@@ -1,120 +1,81 @@
-//! PUSH: what weida peers push is handed to foreign workers in turn. [zmq 17.2 B4]
+//! A PUSH socket as the destination of routes.
 //!
-//! Only finished connections are given anything, and without room at any of them nothing more is taken from weida: its pushers
-//! wait.
+//! Deliveries are taken only while a connected peer has room, so a socket without a peer or at its
+//! high-water mark applies backpressure.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_bridge::{DeliveryId, Outcome, Refusal};
 
-use super::sink::{Ready, Sink};
+use super::BATCH_MESSAGES;
+use super::sink::Sinks;
 use super::station::Station;
+use crate::context::lock;
 use crate::error::Error;
-use crate::message::Message;
 use crate::zmtp::Frames;
 
-/// One route to a PUSH; several share the socket.
+const SENT: Outcome = Outcome::Fanned {
+    copies: 1,
+    dropped: 0,
+};
+
+/// The task of a PUSH socket.
 #[derive(Debug)]
 pub(super) struct Pusher {
     pub(super) station: Arc<Station>,
-    pub(super) sink: Sink,
+    pub(super) sinks: Sinks,
 }
 
 impl Pusher {
-    pub(super) async fn run(mut self, stop: CancellationToken, until: impl Fn() -> Instant) {
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        let station = &*self.station;
+        let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
         loop {
-            let delivery = tokio::select! {
+            let index = tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
-                delivery = self.sink.deliveries.next() => delivery,
+                () = stop.cancelled() => return,
+                index = station.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES) => index,
             };
-            let Some(ready) = delivery.map(|it| self.sink.prepare(it)) else {
-                // A drain ends what feeds the route first.
-                return stop.cancelled().await;
-            };
-            let Some(ready) = ready else { continue };
-            // A worker may come at any time, so a stop is the only end of this wait; the message was taken from its pusher.
-            let sending = self.send(ready);
-            tokio::pin!(sending);
-            tokio::select! {
-                biased;
-                () = &mut sending => continue,
-                () = stop.cancelled() => {}
+            let (sink, count) = (&mut self.sinks.routes[index], batch.len());
+            let prepared = batch.drain(..);
+            unsent.extend(prepared.filter_map(|next| Some((next.id, sink.prepare(&next)?))));
+            loop {
+                send(station, &mut unsent, &mut results);
+                sink.handle.complete(results.drain(..));
+                if unsent.is_empty() {
+                    break;
+                }
+                let room = station.when(|core| core.has_room() || core.connected() == 0);
+                if stop.run_until_cancelled(room).await.is_none()
+                    || lock(&station.socket.shared.core).connected() == 0
+                {
+                    // The route keeps these for the next peer, or for the next sink after a reload.
+                    let returned = unsent.drain(..).map(|(id, _)| (id, Outcome::Unavailable));
+                    sink.handle.complete(returned);
+                    break;
+                }
             }
-            // What no worker takes in time is settled as unknown by being dropped, and counted by the route.
-            let _: Result<(), _> = timeout_at(until(), sending).await;
-            break;
+            super::pace(count).await;
         }
-        self.sink.deliveries.close();
-        while let Some(delivery) = self.sink.deliveries.try_next() {
-            if let Some(ready) = self.sink.prepare(delivery)
-                && timeout_at(until(), self.send(ready)).await.is_err()
-            {
-                return;
-            }
-        }
-    }
-
-    async fn send(&self, ready: Ready) {
-        let Ready { frames, settle } = ready;
-        let message = Message {
-            frames: Frames::many(frames),
-            peer: None,
-        };
-        let sent = self.station.socket.send(message).await;
-        settle.settle(outcome(sent));
     }
 }
 
-/// What a send means to the route. One that failed has sent nothing: unknown is only what never came to an end.
-fn outcome(sent: Result<(), Error>) -> Outcome {
-    match sent {
-        Ok(()) => Outcome::Fanned {
-            copies: 1,
-            dropped: 0,
-        },
-        // No worker takes it later either, so its source must not bring it again.
-        Err(Error::MessageTooLarge { .. }) => Outcome::Refused(Refusal::TooLarge),
-        // Else the socket is closed: whoever still has the message keeps it.
-        Err(_) => Outcome::Dropped(DropCause::Shutdown),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::{Context, PullSocket, PushSocket, SocketOptions};
-
-    /// Unknown would bring it out of a stream again, for ever.
-    #[tokio::test]
-    async fn what_was_not_sent_is_never_of_unknown_outcome() {
-        let context = Context::new();
-        let options = SocketOptions {
-            max_message_bytes: 1000,
-            ..SocketOptions::default()
-        };
-        let pull = PullSocket::with_options(&context, options).unwrap();
-        pull.bind("inproc://small").unwrap();
-        let push = PushSocket::new(&context).unwrap();
-        push.connect("inproc://small").unwrap();
-        push.wait_for_peers(1).await.unwrap();
-        let send = async |size: usize| {
-            let sent = timeout(Duration::from_secs(10), push.send(vec![0; size])).await;
-            outcome(sent.expect("in time"))
-        };
-        let fanned = Outcome::Fanned {
-            copies: 1,
-            dropped: 0,
-        };
-        assert_eq!(send(1000).await, fanned);
-        assert_eq!(send(1001).await, Outcome::Refused(Refusal::TooLarge));
-        context.shutdown(Duration::ZERO).await;
-        assert_eq!(send(1).await, Outcome::Dropped(DropCause::Shutdown));
+/// Queues messages in order until no peer has room.
+fn send(
+    station: &Station,
+    unsent: &mut VecDeque<(DeliveryId, Frames)>,
+    results: &mut Vec<(DeliveryId, Outcome)>,
+) {
+    let mut core = lock(&station.socket.shared.core);
+    while let Some((id, frames)) = unsent.pop_front() {
+        match core.send(frames) {
+            Ok(()) => results.push((id, SENT)),
+            Err((Error::MessageTooLarge { .. }, _)) => {
+                results.push((id, Outcome::Refused(Refusal::TooLarge)));
+            }
+            Err((_, frames)) => return unsent.push_front((id, frames)),
+        }
     }
 }

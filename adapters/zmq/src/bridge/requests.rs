@@ -14,10 +14,9 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tower_service::Service;
 use tracing::{debug, info};
 use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{BoxFuture, DropCause, FabricError, NoAnswer, Outcome};
+use weida_bridge::{BoxFuture, DropCause, Envelope, NoAnswer, Outcome, SourceHandle};
 
 use super::config::OnError;
 use super::intake::Intake;
@@ -29,6 +28,8 @@ use crate::zmtp::{Frames, SocketType};
 
 /// Most frames in front of the empty one.
 const MAX_ENVELOPE_FRAMES: usize = 16;
+
+const MALFORMED: Outcome = Outcome::Dropped(DropCause::BadPayload);
 
 /// Everything that one ROUTER does.
 #[derive(Debug)]
@@ -47,7 +48,8 @@ struct WayBack {
     envelope: Vec<Bytes>,
 }
 
-type Asked = BoxFuture<'static, (WayBack, Result<Outcome, FabricError>)>;
+/// A pending request. It has no outcome if its connection ended first.
+type Asked = BoxFuture<'static, (WayBack, Option<Outcome>)>;
 
 impl Requests {
     pub(super) async fn run(mut self, stop: CancellationToken, until: impl Fn() -> Instant) {
@@ -55,14 +57,10 @@ impl Requests {
         let most = self.intake.config.max_pending.max(1);
         let mut asked: FuturesUnordered<Asked> = FuturesUnordered::new();
         loop {
-            let next = async {
-                self.intake.ready().await.ok()?;
-                station.recv().await
-            };
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some((back, result)) = asked.next(), if !asked.is_empty() => self.answer(&back, &result),
-                message = next, if asked.len() < most => match message {
+                Some((back, outcome)) = asked.next(), if !asked.is_empty() => self.answer(&back, outcome),
+                message = station.recv(), if asked.len() < most => match message {
                     Some(message) => asked.extend(self.ask(&message)),
                     None => break,
                 },
@@ -71,8 +69,8 @@ impl Requests {
         // Nobody new, and who waits is answered.
         station.unbind();
         let answered = async {
-            while let Some((back, result)) = asked.next().await {
-                self.answer(&back, &result);
+            while let Some((back, outcome)) = asked.next().await {
+                self.answer(&back, outcome);
             }
         };
         if timeout_at(until(), answered).await.is_err() {
@@ -90,12 +88,12 @@ impl Requests {
         let frames = message.frames().get(1..)?;
         let known = self.station.known(peer);
         if known.gone.is_cancelled() {
-            self.intake.expire(frames);
+            self.intake.discard(frames, &Outcome::Expired);
             return None;
         }
         let Some(at) = frames.iter().position(Bytes::is_empty) else {
             // [zmq 7]: the connection may go on.
-            self.intake.lose(frames, DropCause::BadPayload);
+            self.intake.discard(frames, &MALFORMED);
             return None;
         };
         let under_way = self.pending.get(&peer.connection).copied().unwrap_or(0);
@@ -109,25 +107,25 @@ impl Requests {
         if let Some(reason) = refused {
             self.station
                 .note_refusal(peer, b"", RefusedOp::Publish, reason);
-            self.intake.lose(frames, DropCause::BadPayload);
+            self.intake.discard(frames, &MALFORMED);
             lock(&self.station.socket.shared.core).dismiss(peer, reason.as_str());
             return None;
         }
         let (envelope, body) = frames.split_at(at + 1);
-        let mut request = match self.intake.envelope(&known, body) {
+        let request = match self.intake.envelope(&known, body, Instant::now()) {
             Ok(request) => request,
-            Err(cause) => {
-                self.intake.lose(frames, cause);
+            Err(error) => {
+                let outcome = Outcome::Dropped(error.cause);
+                self.intake.discard(frames, &outcome);
                 let back = WayBack {
                     peer: Arc::clone(peer),
                     envelope: envelope.to_vec(),
                 };
-                self.fail(&back, &Ok(Outcome::Dropped(cause)));
+                self.fail(&back, &outcome);
                 return None;
             }
         };
-        request.abandoned = Some(known.gone.clone());
-        let outcome = self.intake.service.call(request);
+        let outcome = call(self.intake.source.fork(), request, known.gone.clone());
         self.station.metrics.pending.add(1);
         self.pending.insert(peer.connection, under_way + 1);
         if under_way + 1 >= self.intake.config.max_pending_per_peer {
@@ -142,7 +140,7 @@ impl Requests {
         Some(Box::pin(async move { (back, outcome.await) }))
     }
 
-    fn answer(&mut self, back: &WayBack, result: &Result<Outcome, FabricError>) {
+    fn answer(&mut self, back: &WayBack, outcome: Option<Outcome>) {
         self.station.metrics.pending.sub(1);
         let connection = back.peer.connection;
         let left = self.pending.get(&connection).map_or(0, |count| count - 1);
@@ -155,21 +153,22 @@ impl Requests {
         if left == self.intake.config.max_pending_per_peer / 2 {
             lock(&self.station.socket.shared.core).release(&back.peer);
         }
-        match result {
-            Ok(Outcome::Reply(reply)) => {
+        match outcome {
+            Some(Outcome::Reply(reply)) => {
                 let layout = &self.intake.config.frames;
                 self.send(
                     back,
                     layout.write_reply(&reply.payload, reply.content_type.as_deref()),
                 );
             }
-            result => self.fail(back, result),
+            Some(outcome) => self.fail(back, &outcome),
+            None => self.station.metrics.unanswered.add(1),
         }
     }
 
     /// What a request without an answer comes to. [zmq 17.3 L9]
-    fn fail(&self, back: &WayBack, result: &Result<Outcome, FabricError>) {
-        let why = NoAnswer::of(result);
+    fn fail(&self, back: &WayBack, outcome: &Outcome) {
+        let why = NoAnswer::of(outcome);
         let (code, text) = (why.as_str(), sentence(why));
         debug!(socket = &*self.station.config.name, code, "request failed");
         match self.intake.config.on_error {
@@ -190,6 +189,25 @@ impl Requests {
             self.station.metrics.unanswered.add(1);
         }
     }
+}
+
+/// Sends one request through the route. If the requester disconnects first, dropping the handle
+/// cancels the request.
+async fn call(
+    mut source: SourceHandle,
+    request: Envelope,
+    disconnected: CancellationToken,
+) -> Option<Outcome> {
+    source.push(Some(0), request);
+    let mut acks = Vec::new();
+    while acks.is_empty() {
+        tokio::select! {
+            biased;
+            () = source.acks(&mut acks) => {}
+            () = disconnected.cancelled() => return None,
+        }
+    }
+    acks.pop().map(|ack| ack.outcome)
 }
 
 /// Why there is no answer, as a sentence for people.

@@ -1,118 +1,114 @@
-//! From what a route delivers to the frames of one message.
+//! Converts the deliveries of a socket's routes into ZeroMQ messages.
 
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::task::Poll;
 
 use bytes::Bytes;
-use futures_core::Stream;
-use tokio::time::Instant;
-use weida_bridge::fabric::Settle;
 use weida_bridge::{
-    Captures, Deliveries, Delivery, DropCause, Envelope, Fabric, Outcome, Refusal, WEIDA,
+    Delivery, Envelope, Fabric, Outcome, Refusal, ReservedNames, SinkHandle, Topic,
 };
 
-use super::config::EgressRoute;
+use super::config::{EgressRoute, SocketConfig};
 use super::error::ConfigError;
+use crate::zmtp::Frames;
 
-/// One route that writes to a socket.
+/// The destination end of one route.
 #[derive(Debug)]
 pub(super) struct Sink {
     pub(super) config: EgressRoute,
-    pub(super) deliveries: Deliveries,
+    pub(super) handle: SinkHandle,
     max_message_bytes: usize,
-}
-
-/// A message that can go out, and whom to tell what became of it.
-#[derive(Debug)]
-pub(super) struct Ready {
-    pub(super) frames: Vec<Bytes>,
-    pub(super) settle: Settle,
+    /// The last topic and its topic frame.
+    last: Option<(Topic, Bytes)>,
 }
 
 impl Sink {
     pub(super) fn new(
         config: EgressRoute,
-        max_message_bytes: usize,
+        socket: &SocketConfig,
         fabric: &dyn Fabric,
     ) -> Result<Self, ConfigError> {
         let route = config.route.id.clone();
-        let deliveries = fabric
-            .deliveries(&route)
-            .map_err(|source| ConfigError::Fabric { route, source })?;
+        let handle = fabric.sink(&route);
         Ok(Self {
-            max_message_bytes: max_message_bytes.min(config.route.max_message_bytes),
+            handle: handle.map_err(|source| ConfigError::Fabric { route, source })?,
+            max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
             config,
-            deliveries,
+            last: None,
         })
     }
 
-    /// The frames of one delivery; one that cannot go out is settled here.
-    pub(super) fn prepare(&self, delivery: Delivery) -> Option<Ready> {
-        let (envelope, settle) = delivery.into_parts();
-        if settle.is_abandoned() {
-            // It came to its end elsewhere, by its timeout.
-            return None;
-        }
-        match self.frames(&envelope) {
-            Ok(frames) => Some(Ready { frames, settle }),
-            Err(outcome) => {
-                settle.settle(outcome);
-                None
-            }
-        }
+    /// Returns the frames of a delivery, or completes it as rejected and returns `None`.
+    pub(super) fn prepare(&mut self, delivery: &Delivery) -> Option<Frames> {
+        let frames = self.frames(&delivery.envelope);
+        let reject = |(outcome, reason)| self.handle.fail(delivery.id, outcome, reason);
+        frames.map_err(reject).ok()
     }
 
-    fn frames(&self, envelope: &Envelope) -> Result<Vec<Bytes>, Outcome> {
-        if envelope.is_expired(Instant::now()) {
-            return Err(Outcome::Expired);
+    fn frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
+        let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
+        if size > limit {
+            let socket = &self.config.socket;
+            let reason = format!("the payload has {size} bytes; socket {socket:?} takes {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
-        if envelope.payload.len() > self.max_message_bytes {
-            return Err(Outcome::Refused(Refusal::TooLarge));
-        }
-        let topic = if self.config.frames.has_topic() {
-            self.topic(envelope).map_err(Outcome::Dropped)?
-        } else {
-            Bytes::new()
+        let topic = match self.config.frames.has_topic() {
+            true => self.topic(envelope)?,
+            false => Bytes::new(),
         };
-        let written = self.config.frames.write(envelope, topic);
-        written.map_err(Outcome::Dropped)
+        self.config.frames.write(envelope, topic).map_err(|cause| {
+            let reason = "`frames = \"cbor\"` needs a payload that is a CBOR array of byte strings";
+            (Outcome::Dropped(cause), reason.to_owned())
+        })
     }
 
-    fn topic(&self, envelope: &Envelope) -> Result<Bytes, DropCause> {
-        let captures = Captures::new(&WEIDA, &self.config.filter, envelope.topic.as_str())
-            .meta(&envelope.meta)
-            .user(envelope.login());
-        let name = self.config.route.topic.render(&captures);
-        let name = name.map_err(|error| error.cause())?;
-        self.config.topic_encoding.write(name)
+    fn topic(&mut self, envelope: &Envelope) -> Result<Bytes, (Outcome, String)> {
+        if let Some((topic, frame)) = &self.last
+            && *topic == envelope.topic
+        {
+            return Ok(frame.clone());
+        }
+        let route = &self.config.route;
+        let name = route.destination_name(envelope, &ReservedNames::NONE);
+        let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let frame = self.config.topic_encoding.write(name).map_err(|cause| {
+            let topic = envelope.topic.as_str();
+            let reason = format!("topic {topic:?} cannot be decoded with the `topic_encoding`");
+            (Outcome::Dropped(cause), reason)
+        })?;
+        if route.name_depends_only_on_topic() {
+            self.last = Some((envelope.topic.clone(), frame.clone()));
+        }
+        Ok(frame)
     }
 }
 
-/// The next delivery of any of these routes, in turn; `None` when all of them have ended.
-///
-/// # Cancel safety
-/// A delivery is either returned or still queued.
-pub(super) async fn next_of(sinks: &mut [Sink], turn: &mut usize) -> Option<(usize, Delivery)> {
-    poll_fn(|cx| {
-        let count = sinks.len();
-        let mut ended = 0;
-        for step in 0..count {
-            let at = (*turn + step) % count;
-            match Pin::new(&mut sinks[at].deliveries).poll_next(cx) {
-                Poll::Ready(Some(delivery)) => {
-                    *turn = at + 1;
-                    return Poll::Ready(Some((at, delivery)));
+/// The routes that write to one socket. They take turns, so a busy route starves no other.
+#[derive(Debug)]
+pub(super) struct Sinks {
+    pub(super) routes: Vec<Sink>,
+    turn: usize,
+}
+
+impl Sinks {
+    pub(super) const fn new(routes: Vec<Sink>) -> Self {
+        Self { routes, turn: 0 }
+    }
+
+    /// Appends up to `max` deliveries of one route to `out` and returns the route's index. Stays
+    /// pending once all routes are closed. Cancel safe.
+    pub(super) async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> usize {
+        poll_fn(|cx| {
+            for step in 0..self.routes.len() {
+                let index = (self.turn + step) % self.routes.len();
+                let handle = &mut self.routes[index].handle;
+                if let Poll::Ready(Some(_)) = handle.poll_recv_many(cx, out, max) {
+                    self.turn = index + 1;
+                    return Poll::Ready(index);
                 }
-                Poll::Ready(None) => ended += 1,
-                Poll::Pending => {}
             }
-        }
-        if ended == count {
-            Poll::Ready(None)
-        } else {
             Poll::Pending
-        }
-    })
-    .await
+        })
+        .await
+    }
 }

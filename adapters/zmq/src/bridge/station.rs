@@ -5,20 +5,26 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::roster::{Activity, Listed};
-use weida_bridge::{Claim, Direction, Fabric, Principal, Reach, RouteId, SessionRef, TurnedAway};
+use weida_bridge::{
+    Claim, Completer, ConnectionState, Delivery, DropCause, Fabric, Outcome, Principal, SessionRef,
+    SourceHandle, TurnedAway,
+};
 
+use super::BATCH_MESSAGES;
 use super::claim::RoutingId;
 use super::config::{Side, SocketConfig, SocketPattern};
 use super::grants::Grant;
 use super::metrics::{Ended, Reason, SocketMetrics};
 use super::seen::Seen;
+use super::sink::Sinks;
 use crate::context::{Context, lock};
-use crate::core::{PeerKey, Received};
+use crate::core::{Core, PeerKey, Received};
 use crate::engine::EndpointState;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorStream};
@@ -30,8 +36,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// After this an endpoint that refused us is tried again: no fault there may need somebody here. [gateway.md rule 7]
 const TRY_AGAIN: Duration = Duration::from_secs(30);
 
-const NOBODY: &str = "no peer is connected";
-const REFUSED: &str = "the peer refused the connection or failed the handshake; check the credentials, keys and socket type";
+/// A batch that is read from the socket ends after this many bytes.
+const BATCH_BYTES: usize = 256 * 1024;
 
 /// One socket with everything around it.
 pub(super) struct Station {
@@ -40,8 +46,10 @@ pub(super) struct Station {
     pub(super) metrics: Arc<SocketMetrics>,
     pub(super) fabric: Arc<dyn Fabric>,
     pub(super) grants: Arc<[Grant]>,
-    /// Every route that uses the socket.
-    pub(super) routes: Vec<(Direction, RouteId)>,
+    /// The routes that read from the socket, for reporting its state.
+    pub(super) sources: Vec<SourceHandle>,
+    /// The routes that write to the socket, for reporting its state.
+    pub(super) sinks: Vec<Completer>,
     /// Owns the tasks of the socket.
     pub(super) context: Context,
     pub(super) known: Mutex<HashMap<u64, Entry>>,
@@ -101,6 +109,59 @@ impl Station {
     /// The next message that has arrived already.
     pub(super) fn try_recv(&self) -> Option<Message> {
         self.socket.try_recv().ok().map(message)
+    }
+
+    /// Calls `each` for `first` and for a bounded number of messages that have already arrived.
+    /// Returns the number of messages.
+    pub(super) fn read_batch(
+        &self,
+        first: Message,
+        mut each: impl FnMut(&Known, &[Bytes], Instant),
+    ) -> usize {
+        let now = Instant::now();
+        let (mut count, mut bytes) = (0, 0);
+        let mut sender: Option<(u64, Arc<Known>)> = None;
+        for message in std::iter::once(first).chain(std::iter::from_fn(|| self.try_recv())) {
+            if let Some(peer) = &message.peer {
+                sender.take_if(|(connection, _)| *connection != peer.connection);
+                let (_, known) = sender.get_or_insert_with(|| (peer.connection, self.known(peer)));
+                each(known, message.frames(), now);
+            }
+            count += 1;
+            bytes += message.frames.bytes();
+            if count >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        count
+    }
+
+    /// Waits until `ready` holds. It is checked whenever a peer or a send queue changes.
+    pub(super) async fn when(&self, ready: impl Fn(&Core) -> bool) {
+        loop {
+            let changed = self.socket.shared.writable.notified();
+            if ready(&lock(&self.socket.shared.core)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Like [`Sinks::recv_many`], but takes deliveries only while a peer has room for a message.
+    pub(super) async fn recv_deliveries(
+        &self,
+        sinks: &mut Sinks,
+        out: &mut Vec<Delivery>,
+        max: usize,
+    ) -> usize {
+        loop {
+            self.when(Core::has_room).await;
+            tokio::select! {
+                biased;
+                () = self.when(|core| !core.has_room()) => {}
+                route = sinks.recv_many(out, max) => return route,
+            }
+        }
     }
 
     /// The next thing that subscribers say; `None` when the socket is closed.
@@ -253,13 +314,18 @@ impl Station {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let dials = !self.config.connect.is_empty();
-        let mut missed = 0;
+        let (mut missed, mut last_error) = (0, None);
         self.meet_all();
-        self.look(&failed);
+        self.report_state(None);
         loop {
             tokio::select! {
                 event = events.next() => match event {
-                    Some(event) => self.happened(&event),
+                    Some(event) => {
+                        self.happened(&event);
+                        if dials {
+                            update_last_error(&mut last_error, &event);
+                        }
+                    }
                     None => return,
                 },
                 now = looks.tick(), if dials => self.dial_again(&mut failed, now),
@@ -269,12 +335,12 @@ impl Station {
                 self.forget_departed();
                 self.meet_all();
             }
-            self.look(&failed);
+            self.report_state(last_error.as_deref());
         }
     }
 
-    /// Tells routes and operators how the other side is.
-    fn look(&self, failed: &HashMap<String, Instant>) {
+    /// Reports the connection state to the routes and the admin API if it has changed.
+    fn report_state(&self, last_error: Option<&str>) {
         let connected = lock(&self.socket.shared.core).connected();
         self.metrics.peers.set(connected as u64);
         let accepts = !self.config.bind.is_empty();
@@ -283,28 +349,52 @@ impl Station {
             self.config.pattern,
             SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req
         );
-        let (reach, state) = if connected > 0 || (accepts && !needs_peers) {
-            (Reach::Here, "running")
-        } else if !accepts && failed.len() >= self.config.connect.len() {
-            (Reach::Broken(REFUSED), "broken")
+        let (label, state) = if connected > 0 || (accepts && !needs_peers) {
+            ("running", ConnectionState::Connected)
+        } else if let Some(reason) = self.refusal() {
+            ("broken", ConnectionState::Failed(reason.into()))
         } else {
-            (Reach::Away(NOBODY), "connecting")
+            let name = &self.config.name;
+            let reason = match last_error {
+                Some(error) => format!("no peer is connected to socket {name:?}: {error}"),
+                None => format!("no peer is connected to socket {name:?}"),
+            };
+            ("connecting", ConnectionState::Reconnecting(reason.into()))
         };
-        let reason = match reach {
-            Reach::Here => None,
-            Reach::Away(why) | Reach::Broken(why) => Some(why),
+        let reason = match &state {
+            ConnectionState::Connected => None,
+            ConnectionState::Reconnecting(why) | ConnectionState::Failed(why) => Some(&**why),
         };
-        if self.metrics.set_status(state, reason, Instant::now()) {
-            if matches!(self.config.side, Side::Broker) {
-                match reason {
-                    None => info!(broker = &*self.config.name, "connected"),
-                    Some(why) => warn!(broker = &*self.config.name, reason = why, "no connection"),
-                }
-            }
-            for (end, route) in &self.routes {
-                self.fabric.reach(route, *end, reach);
+        if !self.metrics.set_status(label, reason, Instant::now()) {
+            return;
+        }
+        if matches!(self.config.side, Side::Broker) {
+            match reason {
+                None => info!(broker = &*self.config.name, "connected"),
+                Some(reason) => warn!(broker = &*self.config.name, reason, "no connection"),
             }
         }
+        for source in &self.sources {
+            source.set_state(state.clone());
+        }
+        for sink in &self.sinks {
+            sink.set_state(state.clone());
+        }
+    }
+
+    /// Returns an endpoint's reason if every endpoint has refused the socket.
+    fn refusal(&self) -> Option<String> {
+        let reasons = self.socket.endpoints().into_iter().map(|entry| {
+            let EndpointState::Failed { reason } = &entry.state else {
+                return None;
+            };
+            Some(format!(
+                "{} refused the connection: {:?}; check the credentials, keys and socket type",
+                entry.endpoint,
+                Claim(reason)
+            ))
+        });
+        reasons.collect::<Option<Vec<_>>>()?.pop()
     }
 
     /// The library dials no more where it was refused; the gateway does, from time to time.
@@ -355,6 +445,17 @@ impl Station {
                 if let Some(peer) = &event.peer {
                     metrics.ended(ended(&event.detail)).add(1);
                     self.forget(peer.connection);
+                    // The socket ends the connection at the frame header, so the topic is unknown.
+                    if event.detail.contains("message too large") {
+                        warn!(
+                            socket = &*self.config.name,
+                            error = event.detail,
+                            "peer disconnected"
+                        );
+                        for source in &self.sources {
+                            source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
+                        }
+                    }
                 }
             }
             // Too many subscriptions at once are refused by the library itself.
@@ -389,6 +490,26 @@ impl fmt::Debug for Station {
             .field("name", &self.config.name)
             .field("pattern", &self.config.pattern)
             .finish_non_exhaustive()
+    }
+}
+
+/// Remembers why the last connection attempt failed, until one succeeds.
+fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
+    match event.kind {
+        EventKind::HandshakeSucceeded => *last_error = None,
+        // With several endpoints down, keeping the first error keeps the state from flapping.
+        EventKind::Closed
+        | EventKind::HandshakeFailedAuth
+        | EventKind::HandshakeFailedProtocol
+        | EventKind::HandshakeFailedNoDetail
+            if !event.detail.is_empty()
+                && last_error
+                    .as_ref()
+                    .is_none_or(|last| last.starts_with(&event.endpoint)) =>
+        {
+            *last_error = Some(format!("{}: {:?}", event.endpoint, Claim(&event.detail)));
+        }
+        _ => {}
     }
 }
 
@@ -439,7 +560,8 @@ mod tests {
             metrics: Arc::new(SocketMetrics::new(true, Instant::now())),
             fabric: Arc::new(MemoryFabric::new()),
             grants: Arc::default(),
-            routes: Vec::new(),
+            sources: Vec::new(),
+            sinks: Vec::new(),
             context,
             known: Mutex::default(),
             early_events: Mutex::default(),

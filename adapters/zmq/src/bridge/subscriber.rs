@@ -1,13 +1,16 @@
 //! SUB: what foreign publishers send goes to the weida subscribers of a path. [zmq 17.2 B1]
 
+use std::convert::Infallible;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::DropCause;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{DropCause, Outcome};
 
 use super::intake::Intake;
 use super::station::Station;
@@ -18,6 +21,11 @@ use crate::message::Message;
 const LOOK: Duration = Duration::from_millis(250);
 /// How long subscriptions stay that nobody needs any more. [zmq 17.4]
 const LINGER: Duration = Duration::from_secs(5);
+/// The most messages that wait in front of a full route. Later ones are dropped for that route
+/// alone, because the socket keeps reading for its other routes.
+const MAX_BACKLOG: usize = 1024;
+/// The same bound in payload bytes.
+const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// Everything that one SUB does.
 #[derive(Debug)]
@@ -60,6 +68,8 @@ impl Subscriber {
         let mut looks = looks();
         loop {
             let message = tokio::select! {
+                biased;
+                never = poll_fn(|cx| self.poll_offer(cx)) => match never {},
                 () = stop.cancelled() => break,
                 now = looks.tick(), if on_demand => {
                     self.follow_demand(now);
@@ -68,36 +78,45 @@ impl Subscriber {
                 message = station.recv() => message,
             };
             let Some(message) = message else { return };
-            self.take(&message).await;
+            super::pace(self.read_batch(message)).await;
         }
-        // What has arrived was taken off its publisher.
+        // Publishers do not resend the messages that the socket has already received.
         let mut left = station.socket.shared.waiting_in();
         while left > 0
             && let Some(message) = station.try_recv()
         {
-            self.take(&message).await;
-            left -= 1;
+            left = left.saturating_sub(self.read_batch(message));
+            poll_fn(|cx| Poll::Ready(self.poll_offer(cx).is_ready())).await;
+            tokio::task::yield_now().await;
         }
     }
 
-    async fn take(&mut self, message: &Message) {
-        let (frames, first) = (message.frames(), message.first());
-        let Some(peer) = &message.peer else { return };
-        let known = self.station.known(peer);
-        if !known.may_publish(first) {
-            let metrics = &self.station.metrics;
-            metrics
-                .refused(RefusedOp::Publish, RefusedCause::NotAuthorized)
-                .add(1);
+    /// Hands each route as much of its backlog as it admits now. Always returns `Pending`, and
+    /// wakes the task when a full route has room again.
+    fn poll_offer(&mut self, cx: &mut Context<'_>) -> Poll<Infallible> {
+        for intake in &mut self.intakes {
+            let _: Poll<()> = intake.poll_flush(cx);
         }
-        for intake in self.intakes.iter_mut().filter(|it| wants(it, first)) {
-            // A fan-out is always ready; one that is not has ended with the process.
-            if intake.ready().await.is_ok() {
-                intake.take(&known, frames);
-            } else {
-                intake.lose(frames, DropCause::Shutdown);
+        Poll::Pending
+    }
+
+    fn read_batch(&mut self, first: Message) -> usize {
+        let (station, intakes) = (&self.station, &mut self.intakes);
+        station.read_batch(first, |peer, frames, now| {
+            let topic = frames.first().map_or(&[][..], |topic| topic);
+            if !peer.may_publish(topic) {
+                let cause = RefusedCause::NotAuthorized;
+                station.metrics.refused(RefusedOp::Publish, cause).add(1);
             }
-        }
+            for intake in intakes.iter_mut().filter(|intake| wants(intake, topic)) {
+                let source = &intake.source;
+                if source.backlog() < MAX_BACKLOG && source.backlog_bytes() < MAX_BACKLOG_BYTES {
+                    intake.push(peer, frames, now);
+                } else {
+                    intake.discard(frames, &Outcome::Dropped(DropCause::QueueFull));
+                }
+            }
+        })
     }
 
     fn follow_demand(&mut self, now: Instant) {

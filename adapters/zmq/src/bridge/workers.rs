@@ -1,12 +1,12 @@
-//! DEALER: requests of weida peers are handed to foreign repliers. [zmq 17.2 B6]
+//! A DEALER socket as the destination of request routes.
 //!
 //! ```text
-//!  weida request ──> [8 octets that name it] [] [body]  ──> a worker
-//!  weida reply   <── [the same 8 octets]     [] [body]  <──
+//!  request ──> [8-byte request ID] [] [body]  ──> a worker
+//!  reply   <── [the same ID]       [] [body]  <──
 //! ```
 //!
-//! To a REP the first frame is part of the way back, and returns untouched; a ROUTER's application has to return it. The name is
-//! drawn by chance, so that a worker can only answer what it was asked.
+//! A REP socket returns the first frame by itself; a ROUTER's application has to. The ID is random,
+//! so a worker can only answer the requests that it received.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,126 +16,82 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::fabric::Settle;
-use weida_bridge::{Delivery, DropCause, Outcome, Reply};
+use weida_bridge::{Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply};
 
 use super::frames::FRAMES_TYPE;
-use super::sink::{Ready, Sink, next_of};
+use super::sink::Sinks;
 use super::station::Station;
+use crate::error::Error;
 use crate::message::Message;
-use crate::zmtp::Frames;
 
-/// Everything that one DEALER does.
+/// The timeout of a request whose route has none.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The task of a DEALER socket.
 #[derive(Debug)]
 pub(super) struct Workers {
-    pub(super) station: Arc<Station>,
-    pub(super) sinks: Vec<Sink>,
-    pub(super) pending: Pending,
-}
-
-/// Requests that wait for an answer.
-#[derive(Debug, Default)]
-pub(super) struct Pending {
-    asked: HashMap<u64, Asked>,
-    by_time: BTreeSet<(Instant, u64)>,
+    station: Arc<Station>,
+    sinks: Sinks,
+    /// Requests that were sent and not yet answered, by request ID.
+    pending: HashMap<u64, PendingRequest>,
+    deadlines: BTreeSet<(Instant, u64)>,
 }
 
 #[derive(Debug)]
-struct Asked {
-    settle: Settle,
-    until: Instant,
-    /// Which route it came by.
-    sink: usize,
-}
-
-/// A request on its way to the first worker with room.
-struct Going {
-    name: u64,
-    message: Message,
-    asked: Asked,
-}
-
-impl Pending {
-    fn insert(&mut self, name: u64, asked: Asked) {
-        self.by_time.insert((asked.until, name));
-        self.asked.insert(name, asked);
-    }
-
-    fn remove(&mut self, name: u64) -> Option<Asked> {
-        let asked = self.asked.remove(&name)?;
-        self.by_time.remove(&(asked.until, name));
-        Some(asked)
-    }
-
-    fn next_end(&self) -> Option<Instant> {
-        self.by_time.first().map(|(until, _)| *until)
-    }
-
-    /// Gives up what is over at `now`: whether it was acted on is unknown.
-    fn expire(&mut self, now: Instant) {
-        while let Some(&(until, name)) = self.by_time.first()
-            && until <= now
-        {
-            if let Some(asked) = self.remove(name) {
-                asked.settle.settle(Outcome::Indeterminate);
-            }
-        }
-    }
+struct PendingRequest {
+    delivery: DeliveryId,
+    deadline: Instant,
+    /// The index of its route.
+    route: usize,
 }
 
 impl Workers {
+    pub(super) fn new(station: Arc<Station>, sinks: Sinks) -> Self {
+        Self {
+            station,
+            sinks,
+            pending: HashMap::new(),
+            deadlines: BTreeSet::new(),
+        }
+    }
+
     pub(super) async fn run(mut self, stop: CancellationToken, until: impl Fn() -> Instant) {
         let station = Arc::clone(&self.station);
-        let lock_step = station.config.pattern.is_lock_step();
-        let most = if lock_step {
+        let max_pending = if station.config.pattern.is_lock_step() {
             1
         } else {
-            let bounds = self.sinks.iter().map(|it| it.config.max_pending);
+            let bounds = self.sinks.routes.iter().map(|sink| sink.config.max_pending);
             bounds.sum::<usize>().max(1)
         };
-        let (mut turn, mut flows) = (0, true);
-        let mut going: Option<Going> = None;
+        let mut batch = Vec::new();
         loop {
-            let busy = going.is_some() || self.pending.asked.len() >= most;
-            let end = self.pending.next_end();
-            let end = end
-                .into_iter()
-                .chain(going.as_ref().map(|it| it.asked.until))
-                .min();
+            let can_send = self.pending.len() < max_pending;
+            let next_deadline = self.deadlines.first().copied();
             tokio::select! {
                 () = stop.cancelled() => break,
-                answer = station.recv() => match answer {
-                    Some(answer) => self.answered(&answer),
+                reply = station.recv() => match reply {
+                    Some(reply) => self.handle_reply(&reply),
                     None => return,
                 },
-                () = over(end), if end.is_some() => {}
-                next = next_of(&mut self.sinks, &mut turn), if flows && !busy => match next {
-                    Some((at, delivery)) => going = self.prepare(at, delivery),
-                    None => flows = false,
-                },
-                sent = send(&station, going.as_ref()), if going.is_some() => {
-                    if let Some(going) = going.take() && sent {
-                        self.pending.insert(going.name, going.asked);
+                id = expired(next_deadline) => {
+                    if let Some(request) = self.remove(id) {
+                        let sink = &self.sinks.routes[request.route];
+                        sink.handle.complete([(request.delivery, Outcome::Indeterminate)]);
+                    }
+                }
+                route = station.recv_deliveries(&mut self.sinks, &mut batch, 1), if can_send => {
+                    for delivery in batch.drain(..) {
+                        self.send(route, &delivery);
                     }
                 }
             }
-            let now = Instant::now();
-            self.pending.expire(now);
-            if let Some(late) = going.take_if(|it| it.asked.until <= now) {
-                // No worker had room for it, so this much is known: it was not acted on.
-                late.asked
-                    .settle
-                    .settle(Outcome::Dropped(DropCause::Expired));
-            }
-            let waiting = self.pending.asked.len() + usize::from(going.is_some());
-            station.metrics.pending.set(waiting as u64);
+            station.metrics.pending.set(self.pending.len() as u64);
         }
-        drop(going);
         let answered = async {
-            while !self.pending.asked.is_empty()
-                && let Some(answer) = station.recv().await
+            while !self.pending.is_empty()
+                && let Some(reply) = station.recv().await
             {
-                self.answered(&answer);
+                self.handle_reply(&reply);
             }
         };
         if timeout_at(until(), answered).await.is_err() {
@@ -146,45 +102,52 @@ impl Workers {
         }
     }
 
-    fn prepare(&self, at: usize, delivery: Delivery) -> Option<Going> {
-        let bound = self.sinks[at]
-            .config
-            .route
-            .timeout
-            .unwrap_or(DEFAULT_TIMEOUT);
-        let until = delivery.deadline();
-        let until = until.unwrap_or_else(|| Instant::now() + bound);
-        let Ready { frames, settle } = self.sinks[at].prepare(delivery)?;
-        let name = std::iter::repeat_with(rand::random::<u64>)
-            .find(|name| !self.pending.asked.contains_key(name))?;
-        let head = [Bytes::copy_from_slice(&name.to_be_bytes()), Bytes::new()];
-        let message = Message {
-            frames: Frames::many(head.into_iter().chain(frames).collect()),
-            peer: None,
+    fn send(&mut self, route: usize, delivery: &Delivery) {
+        let sink = &mut self.sinks.routes[route];
+        let Some(mut frames) = sink.prepare(delivery) else {
+            return;
         };
-        let asked = Asked {
-            settle,
-            until,
-            sink: at,
+        let mut id = rand::random::<u64>();
+        while self.pending.contains_key(&id) {
+            id = rand::random();
+        }
+        frames.push_front(Bytes::new());
+        frames.push_front(Bytes::copy_from_slice(&id.to_be_bytes()));
+        if let Err((error, _)) = self.station.socket.shared.send(frames) {
+            let outcome = match error {
+                Error::MessageTooLarge { .. } => Outcome::Refused(Refusal::TooLarge),
+                _ => Outcome::Unavailable,
+            };
+            return sink.handle.fail(delivery.id, outcome, error.to_string());
+        }
+        let timeout = sink.config.route.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let deadline = delivery.deadline;
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + timeout);
+        self.deadlines.insert((deadline, id));
+        let request = PendingRequest {
+            delivery: delivery.id,
+            deadline,
+            route,
         };
-        Some(Going {
-            name,
-            message,
-            asked,
-        })
+        self.pending.insert(id, request);
     }
 
-    fn answered(&mut self, answer: &Message) {
-        let asked = match answer.frames() {
-            [name, delimiter, body @ ..] if delimiter.is_empty() && !body.is_empty() => {
-                let name = <[u8; 8]>::try_from(&name[..]).ok().map(u64::from_be_bytes);
-                let asked = name.and_then(|name| self.pending.remove(name));
-                asked.map(|asked| (asked, body))
+    fn remove(&mut self, id: u64) -> Option<PendingRequest> {
+        let request = self.pending.remove(&id)?;
+        self.deadlines.remove(&(request.deadline, id));
+        Some(request)
+    }
+
+    fn handle_reply(&mut self, reply: &Message) {
+        let matched = match reply.frames() {
+            [id, delimiter, body @ ..] if delimiter.is_empty() && !body.is_empty() => {
+                let id = <[u8; 8]>::try_from(&id[..]).ok().map(u64::from_be_bytes);
+                let request = id.and_then(|id| self.remove(id));
+                request.map(|request| (request, body))
             }
             _ => None,
         };
-        let Some((asked, body)) = asked else {
-            // It came too late, was there already, or lacks its name. [zmq 17.4]
+        let Some((request, body)) = matched else {
             self.station.metrics.late_reply.add(1);
             debug!(
                 socket = &*self.station.config.name,
@@ -192,38 +155,26 @@ impl Workers {
             );
             return;
         };
-        let sink = &self.sinks[asked.sink];
-        let read = sink.config.frames.read_reply(body);
-        let largest = self.station.config.max_message_bytes;
-        asked.settle.settle(match read {
-            Ok((payload, _)) if payload.len() > largest => Outcome::Dropped(DropCause::TooLarge),
+        let sink = &self.sinks.routes[request.route];
+        let limit = self.station.config.max_message_bytes;
+        let outcome = match sink.config.frames.read_reply(body) {
+            Ok((payload, _)) if payload.len() > limit => Outcome::Dropped(DropCause::TooLarge),
             Ok((payload, is_frames)) => Outcome::Reply(Box::new(Reply {
                 payload,
                 content_type: is_frames.then(|| FRAMES_TYPE.into()),
                 ..Reply::default()
             })),
             Err(cause) => Outcome::Dropped(cause),
-        });
+        };
+        sink.handle.complete([(request.delivery, outcome)]);
     }
 }
 
-/// What a request waits for when the route says nothing. [zmq 17.3 L11]
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-
-async fn over(end: Option<Instant>) {
-    match end {
-        Some(end) => sleep_until(end).await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Queues the request for the next worker with room; false when the socket is closed.
-///
-/// # Cancel safety
-/// Dropped before it is done, nothing was queued.
-async fn send(station: &Station, going: Option<&Going>) -> bool {
-    match going {
-        Some(going) => station.socket.send(going.message.clone()).await.is_ok(),
-        None => std::future::pending().await,
-    }
+/// Returns the request ID once its deadline has passed. Stays pending without one.
+async fn expired(next: Option<(Instant, u64)>) -> u64 {
+    let Some((deadline, id)) = next else {
+        return std::future::pending().await;
+    };
+    sleep_until(deadline).await;
+    id
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::pipe::Link;
+use super::pipe::{Link, Pipe};
 use super::{Core, PeerKey};
 use crate::error::Error;
 use crate::message::PeerInfo;
@@ -38,6 +38,13 @@ impl Core {
             queued: reached - dropped,
             dropped,
         })
+    }
+
+    /// Returns whether a PUSH or DEALER socket can queue a message for a connected peer.
+    pub(crate) fn has_room(&self) -> bool {
+        let has_room = |pipe: &Pipe| pipe.takes(true) && (self.options.conflate || !pipe.out_full);
+        let mut pipes = self.rota.iter().filter_map(|id| self.pipes.get(id));
+        !self.terminated && pipes.any(has_room)
     }
 
     /// The connection of a ROUTER's peer, while that very one lives: a newcomer with its routing id is somebody else.

@@ -24,6 +24,8 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 pub(crate) use attach::{AttachError, Bells, NewPeer};
+#[cfg(feature = "bridge")]
+pub(crate) use bridged::Copies;
 pub(crate) use hand::Hand;
 pub(crate) use inbound::Received;
 pub(crate) use outbound::Take;

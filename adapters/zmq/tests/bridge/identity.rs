@@ -61,7 +61,6 @@ async fn zmq_s8_30_a_peer_has_no_state_beyond_its_connection() {
         dealer.connect(&world.endpoint).unwrap();
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
         eventually("asked", || probe.seen() == visit).await;
-        assert_eq!(soon(probe.next()).await.attempt, 0);
         drop(dealer);
         eventually("left", || world.metrics.peers.get() == 0).await;
     }

@@ -1,6 +1,6 @@
 //! SUB: foreign publishers into a weida fan-out. [zmq 17.2 B1]
 
-use weida_bridge::{DropCause, Fabric, MemoryFabric, Outcome, Pattern, Reach, RouteId};
+use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
 use weida_zmq::bridge::config::SocketPattern;
 use weida_zmq::bridge::metrics::Ended;
 use weida_zmq::bridge::{FrameLayout, TopicEncoding};
@@ -37,7 +37,7 @@ async fn zmq_17_2_b1_each_route_gets_what_begins_with_its_prefixes() {
             .unwrap();
     }
     eventually("the route hears that somebody is there", || {
-        fabric.reach_of("ticks") == Some(Reach::Here)
+        fabric.state_of("ticks") == Some(ConnectionState::Connected)
     })
     .await;
     for (number, topic) in ["ticks.EUR/USD", "ticks.*", "news", "other"]
@@ -47,7 +47,7 @@ async fn zmq_17_2_b1_each_route_gets_what_begins_with_its_prefixes() {
         let frames = [(*topic).to_owned(), number.to_string()];
         publisher.send(Message::multipart(frames)).await.unwrap();
     }
-    for (topic, payload) in [("ticks.EUR/USD", "0"), ("ticks.%2A", "1")] {
+    for (topic, payload) in [("ticks.EUR/USD", "0"), ("ticks.*", "1")] {
         let message = soon(ticks.next()).await;
         assert_eq!(
             (message.topic.as_str(), &message.payload[..]),
@@ -84,17 +84,16 @@ async fn zmq_17_3_l1_l4_what_cannot_cross_is_counted_by_cause() {
         let frames = frames.iter().map(|it| it.as_bytes().to_vec());
         publisher.send(Message::multipart(frames)).await.unwrap();
     }
+    assert_eq!(soon(probe.next()).await.topic.as_str(), long);
     assert_eq!(soon(probe.next()).await.payload, "good");
     publisher
         .send(Message::multipart([&b"\xff"[..], b"b"]))
         .await
         .unwrap();
-    let ledger = fabric.ledger(&RouteId::new("in")).unwrap();
-    let lost = |cause| ledger.snapshot().dropped.of(cause);
+    let lost = |cause| fabric.counters("in").dropped.of(cause);
     eventually("counted", || lost(DropCause::BadName) == 1).await;
     assert_eq!(lost(DropCause::BadPayload), 2);
-    assert_eq!(lost(DropCause::NameTooLong), 1);
-    assert_eq!(probe.seen(), 1);
+    assert_eq!(probe.seen(), 2);
 }
 
 /// Octets cross as one segment when the route says how, and frames as an array when it says that.
@@ -183,6 +182,56 @@ async fn zmq_17_4_a_denied_topic_is_denied_in_every_layout() {
     assert_eq!(world.stop().await.cut_connections, 0);
 }
 
+#[tokio::test]
+async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
+    let fabric = MemoryFabric::new();
+    let (stalled, healthy) = (
+        fabric.add_ingress("stalled", FANNED),
+        fabric.add_ingress("healthy", FANNED),
+    );
+    stalled.stall();
+    let mut config = listener(SocketPattern::Sub);
+    for id in ["stalled", "healthy"] {
+        config
+            .ingress
+            .push(ingress(id, Pattern::Publish, FrameLayout::TopicPayload));
+    }
+    let world = World::start(config, &fabric).await;
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    publisher.connect(&world.endpoint).unwrap();
+    soon(publisher.wait_for_subscribers(b"", 1)).await.unwrap();
+    for number in 0..1500 {
+        let frames = ["t".to_owned(), number.to_string()];
+        publisher.send(Message::multipart(frames)).await.unwrap();
+        assert_eq!(soon(healthy.next()).await.payload, number.to_string());
+    }
+    let dropped = fabric.counters("stalled").dropped.of(DropCause::QueueFull);
+    assert_eq!(dropped, 1500 - 1024);
+    stalled.resume();
+    for number in 0..1024 {
+        assert_eq!(soon(stalled.next()).await.payload, number.to_string());
+    }
+}
+
+#[tokio::test]
+async fn state_names_the_endpoint_and_the_connection_error() {
+    let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("tcp://{}", unused.local_addr().unwrap());
+    drop(unused);
+    let fabric = MemoryFabric::new();
+    let _probe = fabric.add_ingress("in", FANNED);
+    let mut config = broker(SocketPattern::Sub, &endpoint);
+    config
+        .ingress
+        .push(ingress("in", Pattern::Publish, FrameLayout::TopicPayload));
+    let _world = World::start(config, &fabric).await;
+    eventually("the reason is reported", || {
+        matches!(fabric.state_of("in"), Some(ConnectionState::Reconnecting(reason))
+            if reason.contains(&endpoint) && reason.contains("connection refused"))
+    })
+    .await;
+}
+
 /// A refusal must not end the socket's task, because the gateway retries the endpoint later.
 #[tokio::test]
 async fn refused_subscriber_keeps_running_and_reconnects() {
@@ -198,7 +247,8 @@ async fn refused_subscriber_keeps_running_and_reconnects() {
     soon(publisher.recv()).await.unwrap();
     publisher.refuse("not allowed").unwrap();
     eventually("the route is marked as broken", || {
-        matches!(fabric.reach_of("in"), Some(Reach::Broken(_)))
+        matches!(fabric.state_of("in"), Some(ConnectionState::Failed(reason))
+            if reason.contains("not allowed") && reason.contains(endpoint.as_str()))
     })
     .await;
     assert_eq!(world.metrics.ended(Ended::Declined).get(), 1);

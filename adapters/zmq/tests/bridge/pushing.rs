@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::{DropCause, Fabric, MemoryFabric, Outcome, Pattern, Reach, RouteId};
+use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
 use weida_zmq::bridge::FrameLayout;
 use weida_zmq::bridge::config::SocketPattern;
 use weida_zmq::{Context, PullSocket, PushSocket, SocketOptions};
@@ -51,8 +51,7 @@ async fn zmq_17_4_b3_a_full_route_makes_pushers_wait_and_loses_nothing() {
         let message = soon(probe.next()).await;
         assert_eq!(message.payload[..4], number.to_be_bytes());
     }
-    let ledger = fabric.ledger(&RouteId::new("in")).unwrap();
-    assert_eq!(ledger.snapshot().dropped.total(), 0);
+    assert_eq!(fabric.counters("in").dropped.total(), 0);
 }
 
 /// The socket reads a little more than a payload may have, for topic and way back; the payload may not use that.
@@ -72,8 +71,42 @@ async fn a_payload_above_the_bound_is_dropped_and_counted() {
         push.send(vec![0; size]).await.unwrap();
     }
     assert_eq!(soon(probe.next()).await.payload.len(), 1000);
-    let ledger = fabric.ledger(&RouteId::new("in")).unwrap();
-    assert_eq!(ledger.snapshot().dropped.of(DropCause::TooLarge), 1);
+    assert_eq!(fabric.counters("in").dropped.of(DropCause::TooLarge), 1);
+    // Far above the bound, the socket ends the connection without reading the message.
+    push.send(vec![0; 100_000]).await.unwrap();
+    let too_large = || fabric.counters("in").dropped.of(DropCause::TooLarge);
+    eventually("counted on the route", || too_large() == 2).await;
+}
+
+#[tokio::test]
+async fn high_water_mark_applies_backpressure_and_keeps_the_order() {
+    let fabric = MemoryFabric::new();
+    let source = fabric.add_egress("out", 1024);
+    let mut config = listener(SocketPattern::Push);
+    config.sockets[0].options.send_hwm = 4;
+    config
+        .egress
+        .push(egress("out", Pattern::Pull, FrameLayout::Single));
+    let world = World::start(config, &fabric).await;
+    let mut options = SocketOptions::default();
+    options.recv_hwm = 4;
+    let worker = PullSocket::with_options(&Context::new(), options).unwrap();
+    worker.connect(&world.endpoint).unwrap();
+    let push = |number: u8| source.push(envelope("", &vec![number; 256 << 10]));
+    let mut outcomes: Vec<_> = (0..=200).map(push).collect();
+    let mut last = Box::pin(outcomes.pop().unwrap());
+    assert!(
+        timeout(Duration::from_millis(300), &mut last)
+            .await
+            .is_err()
+    );
+    for number in 0..=200 {
+        assert_eq!(soon(worker.recv()).await.unwrap().first()[0], number);
+    }
+    for outcome in outcomes {
+        assert_eq!(soon(outcome).await, SENT);
+    }
+    assert_eq!(soon(last).await, SENT);
 }
 
 /// What the gateway's queue had when it was told to stop was taken off its pusher, so it still goes on.
@@ -113,13 +146,16 @@ async fn zmq_17_4_b4_work_waits_for_workers_and_goes_round() {
         .push(egress("out", Pattern::Pull, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     eventually("nobody is there", || {
-        matches!(fabric.reach_of("out"), Some(Reach::Away(_)))
+        matches!(
+            fabric.state_of("out"),
+            Some(ConnectionState::Reconnecting(_))
+        )
     })
     .await;
     let mut settled = Vec::new();
     for number in 0..20 {
-        let message = envelope("out", "", number.to_string().as_bytes());
-        settled.push(source.push(message).await.unwrap());
+        let message = envelope("", number.to_string().as_bytes());
+        settled.push(source.push(message));
     }
     let first = settled.remove(0);
     tokio::pin!(first);
@@ -140,13 +176,13 @@ async fn zmq_17_4_b4_work_waits_for_workers_and_goes_round() {
             &number.to_string()
         );
     }
-    assert_eq!(fabric.reach_of("out"), Some(Reach::Here));
+    assert_eq!(fabric.state_of("out"), Some(ConnectionState::Connected));
     let other = PullSocket::new(&Context::new()).unwrap();
     other.connect(&world.endpoint).unwrap();
     eventually("two workers", || world.metrics.peers.get() == 2).await;
     for number in 0..4 {
-        let message = envelope("out", "", number.to_string().as_bytes());
-        assert_eq!(soon(source.push(message).await.unwrap()).await, SENT);
+        let message = envelope("", number.to_string().as_bytes());
+        assert_eq!(soon(source.push(message)).await, SENT);
     }
     for worker in [&worker, &other] {
         soon(worker.recv()).await.unwrap();

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use weida_bridge::{
-    DropCause, Fabric, FabricErrorKind, MemoryFabric, Outcome, Pattern, Refusal, Reply, RouteId,
-};
+use weida_bridge::{DropCause, MemoryFabric, NoAnswer, Outcome, Pattern, Refusal, Reply};
 use weida_zmq::bridge::config::{OnError, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
 use weida_zmq::bridge::{Config, FrameLayout};
@@ -80,7 +78,7 @@ async fn zmq_17_3_l9_no_answer_is_silence_or_frames() {
         probe
             .then(Outcome::Refused(Refusal::UnknownEndpoint))
             .then(Outcome::Indeterminate)
-            .then_fail(FabricErrorKind::Away);
+            .then(Outcome::Unavailable);
         for code in ["unknown-endpoint", "indeterminate", "no-reply"] {
             dealer.send(Message::multipart(["", "q"])).await.unwrap();
             if on_error == OnError::Frames {
@@ -133,22 +131,13 @@ async fn zmq_8_6_s8_34_a_rogue_with_the_same_id_gets_nothing() {
         .await
         .unwrap();
     eventually("asked", || probe.held() == 1).await;
-    let asked = soon(async {
-        probe.next().await;
-        probe.next().await
-    })
-    .await;
     drop(victim);
     soon(rogue.wait_for_peers(1)).await.unwrap();
-    assert!(
-        asked.abandoned.unwrap().is_cancelled(),
-        "nobody waits for it any more"
-    );
-    probe.release_all();
-    eventually("the answer went nowhere", || {
+    eventually("the request is cancelled", || {
         world.metrics.unanswered.get() == 1
     })
     .await;
+    probe.release_all();
     rogue.send(Message::multipart(["", "mine"])).await.unwrap();
     let answer = soon(rogue.recv()).await.unwrap();
     assert_eq!(answer.frames()[1], "secret", "to its own question");
@@ -174,8 +163,7 @@ async fn zmq_17_4_b5_a_req_that_asks_twice_is_closed() {
     // A request without the empty frame is dropped, and the peer may go on; 17 frames of way back are too many.
     let mut raw = Raw::connect(&world.endpoint, "DEALER").await;
     raw.send(b"\x00\x01a").await;
-    let ledger = fabric.ledger(&RouteId::new("ask")).unwrap();
-    let lost = || ledger.snapshot().dropped.of(DropCause::BadPayload);
+    let lost = || fabric.counters("ask").dropped.of(DropCause::BadPayload);
     eventually("counted", || lost() == 2).await;
     raw.send(&[&b"\x01\x01w".repeat(17)[..], b"\x01\x00\x00\x01a"].concat())
         .await;
@@ -219,15 +207,11 @@ async fn zmq_17_2_b6_answers_find_their_questions() {
     let router = RouterSocket::new(&Context::new()).unwrap();
     router.connect(&world.endpoint).unwrap();
     let deadline = Instant::now() + Duration::from_secs(10);
-    #[expect(
-        clippy::async_yields_async,
-        reason = "asking is one thing, the answer another"
-    )]
-    let ask = async |text: &str| {
-        let question = envelope("serve", "", text.as_bytes());
-        asking.request(question, deadline).await.unwrap()
+    let ask = |text: &str| {
+        let question = envelope("", text.as_bytes());
+        asking.request(question, deadline)
     };
-    let (first, second) = (ask("1").await, ask("2").await);
+    let (first, second) = (ask("1"), ask("2"));
     let one = soon(router.recv()).await.unwrap().into_frames();
     let two = soon(router.recv()).await.unwrap().into_frames();
     assert_eq!(
@@ -256,7 +240,7 @@ async fn zmq_17_2_b6_answers_find_their_questions() {
     drop(router);
     eventually("left", || world.metrics.peers.get() == 0).await;
     rep.connect(&world.endpoint).unwrap();
-    let asked = ask("3").await;
+    let asked = ask("3");
     assert_eq!(soon(rep.recv()).await.unwrap().frames(), ["3"]);
     rep.send("re 3").await.unwrap();
     assert!(matches!(soon(asked).await, Outcome::Reply(reply) if reply.payload == "re 3"));
@@ -273,15 +257,9 @@ async fn zmq_17_3_l11_a_late_answer_is_dropped_and_counted() {
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     rep.connect(&world.endpoint).unwrap();
     let soonish = Instant::now() + Duration::from_millis(200);
-    let first = asking
-        .request(envelope("serve", "", b"1"), soonish)
-        .await
-        .unwrap();
+    let first = asking.request(envelope("", b"1"), soonish);
     let later = Instant::now() + Duration::from_secs(10);
-    let second = asking
-        .request(envelope("serve", "", b"2"), later)
-        .await
-        .unwrap();
+    let second = asking.request(envelope("", b"2"), later);
     assert_eq!(soon(rep.recv()).await.unwrap().first(), "1");
     // In lock step the second question waits for the end of the first.
     assert_eq!(soon(first).await, Outcome::Indeterminate);
@@ -299,11 +277,8 @@ async fn zmq_17_4_b6_without_workers_a_request_ends_at_its_timeout() {
     let asking = fabric.add_egress("serve", 16);
     let _world = World::start(dealer(), &fabric).await;
     let soonish = Instant::now() + Duration::from_millis(200);
-    let asked = asking
-        .request(envelope("serve", "", b"1"), soonish)
-        .await
-        .unwrap();
-    assert_eq!(soon(asked).await, Outcome::Dropped(DropCause::Expired));
+    let asked = asking.request(envelope("", b"1"), soonish);
+    assert_eq!(NoAnswer::of(&soon(asked).await), NoAnswer::NoReply);
 }
 
 /// A stop answers who has asked, and takes no further question.

@@ -1,10 +1,10 @@
 //! PUB: a weida source to foreign subscribers, each judged and answered. [zmq 17.2 B2, 17.4]
 
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, DropCause, MemoryFabric, Outcome, Pattern};
+use weida_bridge::{BoxFuture, DropCause, MemoryFabric, Outcome, Pattern, Topic};
 use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
-use weida_zmq::bridge::{Config, FrameLayout, Who};
+use weida_zmq::bridge::{Config, FrameLayout, Who, ZEROMQ};
 use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::Raw;
@@ -36,7 +36,7 @@ async fn zmq_s17_32_a_subscription_holds_at_once() {
         Some(Vec::new()),
         "nobody wants anything yet"
     );
-    let nobody = source.push(envelope("out", "eu.de", b"0")).await.unwrap();
+    let nobody = source.push(envelope("eu.de", b"0"));
     assert_eq!(
         soon(nobody).await,
         Outcome::Dropped(DropCause::NoSubscriber)
@@ -52,7 +52,7 @@ async fn zmq_s17_32_a_subscription_holds_at_once() {
     eventually("applied", || world.metrics.subscriptions.get() == 1).await;
     // The parent and what is beside it match the weida filter or another route's, and no subscription here.
     for (topic, reached) in [("eu", false), ("us.x", false), ("eu.%2A", true)] {
-        let settled = source.push(envelope("out", topic, b"1")).await.unwrap();
+        let settled = source.push(envelope(topic, b"1"));
         let outcome = soon(settled).await;
         let fanned = outcome
             == Outcome::Fanned {
@@ -96,7 +96,7 @@ async fn zmq_s17_31_a_refused_subscription_is_answered_with_its_reason() {
         world.metrics.subscriptions.get() == 1
     })
     .await;
-    let settled = source.push(envelope("out", "eu.de.x", b"1")).await.unwrap();
+    let settled = source.push(envelope("eu.de.x", b"1"));
     assert_eq!(
         soon(settled).await,
         Outcome::Fanned {
@@ -117,7 +117,7 @@ async fn zmq_s17_33_what_weida_cannot_serve_is_refused_with_a_reason() {
     let fabric = MemoryFabric::new();
     let _source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.egress[0].filter = "eu.#".into();
+    config.egress[0].route.filter = "eu.#".into();
     config.egress[0].strict_prefixes = true;
     config.limits.max_filters_per_session = 2;
     let world = World::start(config, &fabric).await;
@@ -165,7 +165,7 @@ async fn zmq_s17_34_a_served_subscriber_sees_messages_and_nothing_else() {
     let mut raw = Raw::connect(&world.endpoint, "SUB").await;
     raw.send(&subscribe("")).await;
     eventually("applied", || world.metrics.subscriptions.get() == 1).await;
-    let settled = source.push(envelope("out", "t", b"p")).await.unwrap();
+    let settled = source.push(envelope("t", b"p"));
     soon(settled).await;
     world.stop().await;
     assert_eq!(raw.rest().await, b"\x01\x01t\x00\x01p");
@@ -188,7 +188,7 @@ async fn zmq_s17_35_300_subscribers_are_one_filter() {
     eventually("applied", || world.metrics.subscriptions.get() == 300).await;
     assert_eq!(fabric.wants_of("out"), Some(vec!["#".to_owned()]));
     for (topic, reached) in [("s299.x", 1), ("s300.x", 0)] {
-        let settled = source.push(envelope("out", topic, b"1")).await.unwrap();
+        let settled = source.push(envelope(topic, b"1"));
         let copies = match soon(settled).await {
             Outcome::Fanned { copies, .. } => copies,
             _ => 0,
@@ -211,12 +211,8 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
     let payload = vec![0; 256 << 10];
     let mut lost = false;
     for _ in 0..200 {
-        let settled = source.push(envelope("out", "t", &payload)).await.unwrap();
-        lost |= soon(settled).await
-            == Outcome::Fanned {
-                copies: 0,
-                dropped: 1,
-            };
+        let settled = source.push(envelope("t", &payload));
+        lost |= soon(settled).await == Outcome::Dropped(DropCause::QueueFull);
         if lost {
             break;
         }
@@ -226,7 +222,7 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
     quick.subscribe("").unwrap();
     quick.connect(&world.endpoint).unwrap();
     eventually("applied", || world.metrics.subscriptions.get() == 2).await;
-    let settled = source.push(envelope("out", "t", b"p")).await.unwrap();
+    let settled = source.push(envelope("t", b"p"));
     assert_eq!(
         soon(settled).await,
         Outcome::Fanned {
@@ -261,11 +257,7 @@ async fn subscriber_without_a_grant_gets_nothing_on_a_prefix_that_another_holds(
     let eve = subscriber("eve");
     let publish = async {
         loop {
-            source
-                .push(envelope("out", "eu.de", b"1"))
-                .await
-                .unwrap()
-                .await;
+            source.push(envelope("eu.de", b"1")).await;
             ann.recv().await.unwrap();
         }
     };
@@ -278,6 +270,25 @@ async fn subscriber_without_a_grant_gets_nothing_on_a_prefix_that_another_holds(
         "{received:?}"
     );
     world.stop().await;
+}
+
+#[tokio::test]
+async fn long_topic_reaches_a_subscriber_with_a_long_prefix() {
+    let fabric = MemoryFabric::new();
+    let source = fabric.add_egress("out", 16);
+    let world = World::start(publisher(), &fabric).await;
+    let topic = "level.".repeat(100);
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe(topic.clone()).unwrap();
+    subscriber.connect(&world.endpoint).unwrap();
+    eventually("applied", || world.metrics.subscriptions.get() == 1).await;
+    let mut message = envelope("", b"1");
+    message.topic = Topic::new(&ZEROMQ, &*topic);
+    soon(source.push(message)).await;
+    assert_eq!(
+        soon(subscriber.recv()).await.unwrap().frames(),
+        [&topic, "1"]
+    );
 }
 
 #[derive(Debug)]

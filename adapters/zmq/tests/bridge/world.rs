@@ -8,10 +8,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, MemoryFabric, Pattern, RetainPolicy, Route, RouteId,
-    Template, WEIDA,
+    AckOn, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, Template, Topic, WEIDA,
 };
-use weida_core::Topic;
 use weida_zmq::bridge::config::{
     Auth, EgressRoute, IngressRoute, Side, SocketConfig, SocketPattern,
 };
@@ -104,27 +102,16 @@ pub(crate) fn prefixes(texts: &[&str]) -> Vec<Box<[u8]>> {
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
-    let direction = pattern.direction();
-    let space = match direction {
-        Direction::Ingress => WEIDA,
-        Direction::Egress => ZEROMQ,
+    let mut route = Route::new(id.into(), Template::parse("{topic}", &ZEROMQ).unwrap());
+    route.is_request = matches!(pattern, Pattern::Request | Pattern::Reply);
+    route.delivery = DeliveryClass::AtMostOnce;
+    route.ack_on = if route.is_request {
+        AckOn::Reply
+    } else {
+        AckOn::Sent
     };
-    Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
-        delivery: DeliveryClass::AtMostOnce,
-        ack_on: match pattern {
-            Pattern::Request | Pattern::Reply => AckOn::Reply,
-            _ => AckOn::Sent,
-        },
-        topic: Template::parse("{topic}", &space).unwrap(),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
-        timeout: Some(Duration::from_secs(5)),
-        loss: Vec::new(),
-    }
+    route.timeout = Some(Duration::from_secs(5));
+    route
 }
 
 pub(crate) fn ingress(id: &str, pattern: Pattern, frames: FrameLayout) -> IngressRoute {
@@ -135,8 +122,7 @@ pub(crate) fn egress(id: &str, pattern: Pattern, frames: FrameLayout) -> EgressR
     EgressRoute::new(route(id, pattern), "socket", frames)
 }
 
-pub(crate) fn envelope(route: &str, topic: &str, payload: &[u8]) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
+pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {
     let payload = Bytes::copy_from_slice(payload);
-    Envelope::new(RouteId::new(route), topic, payload, Instant::now())
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
 }

@@ -46,7 +46,7 @@ to = {{ weida = "weida://{key}@{address}/readings", pattern = "push" }}
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ broker = "n", subject = "{{topic}}", expect_stream = "OUT" }}
+to = {{ broker = "n", subject = "{{topic}}", expect_stream = "OUT", allow_nats_headers = ["Nats-Msg-Id"] }}
 ack_on = "accepted"
 [[grant]]
 who = ["peer:*"]
@@ -85,7 +85,6 @@ async fn told(pusher: &Pusher, number: u32) -> bool {
 /// As a weida peer does that hears of no success: the same number again, at the next gateway if need be.
 async fn push_all(numbers: std::ops::Range<u32>, mut at: watch::Receiver<String>) {
     let runtime = runtime();
-    // The same peer each time: two peers may call different messages the same.
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
     let mut left: BTreeSet<u32> = numbers.collect();
     while !left.is_empty() {

@@ -21,8 +21,7 @@ name = "jobs"
 from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
 to = {{ broker = "n", subject = "out.{{rest}}", expect_stream = "OUT" }}
 ack_on = "accepted"
-retry = {{ backoff_min = "10ms", backoff_max = "20ms" }}
-dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream = "DEAD" }}, max_attempts = 3 }}
+dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream = "DEAD" }} }}
 {more}
 [admin]
 bind = "127.0.0.1:{}"
@@ -33,7 +32,7 @@ bind = "127.0.0.1:{}"
     .await
 }
 
-/// Every hundredth message finds its place taken, each time it is tried: it is a dead letter that says why, and the others go on.
+/// Every hundredth message is too large for the stream: it is a dead letter that says why, and the others go on.
 #[tokio::test(flavor = "multi_thread")]
 async fn nats_19_n08_poison_is_kept_aside_with_its_reason() {
     const MESSAGES: u64 = 400;
@@ -42,31 +41,28 @@ async fn nats_19_n08_poison_is_kept_aside_with_its_reason() {
     other.stream("IN", &["in.>"]).await;
     other.stream("DEAD", &["dead.>"]).await;
     let config = json!({
-        "name": "OUT", "subjects": ["out.>"], "storage": "memory", "discard": "new",
-        "max_msgs_per_subject": 1, "discard_new_per_subject": true,
+        "name": "OUT", "subjects": ["out.>"], "storage": "memory", "max_msg_size": 1000,
     });
     let made = other.ask("STREAM.CREATE.OUT", config).await;
     assert!(made.get("error").is_none(), "{made}");
-    other.keep_once("out.poison", "taken").await;
     for number in 1..=MESSAGES {
-        let subject = match number % 100 {
-            0 => "in.poison".to_owned(),
-            _ => format!("in.{number}"),
-        };
-        other.keep_once(&subject, &number.to_string()).await;
+        let width = if number % 100 == 0 { 2000 } else { 0 };
+        let payload = format!("{number:0width$}");
+        let stored = other.0.request(format!("in.{number}"), payload.into());
+        stored.await.unwrap();
     }
     let gateway = gateway(&server, "").await;
     let poison = MESSAGES / 100;
     other.keeps("DEAD", poison).await;
-    other.keeps("OUT", MESSAGES - poison + 1).await;
+    other.keeps("OUT", MESSAGES - poison).await;
     let mut letters = other.all("DEAD", poison).await;
     letters.sort_by(|a, b| a.payload.cmp(&b.payload));
     for (letter, number) in letters.iter().zip((100..).step_by(100)) {
-        assert_eq!(letter.payload, number.to_string());
+        assert_eq!(letter.payload, format!("{number:02000}"));
         let headers = letter.headers.as_ref().unwrap();
         let expected = [
-            ("Weida-Reason", "attempts_exhausted".to_owned()),
-            ("Weida-Attempts", "3".to_owned()),
+            ("Weida-Reason", "too_large".to_owned()),
+            ("Weida-Attempts", "1".to_owned()),
             ("Weida-Route", "jobs".to_owned()),
             ("Nats-Stream", "IN".to_owned()),
             ("Nats-Sequence", number.to_string()),
@@ -79,8 +75,8 @@ async fn nats_19_n08_poison_is_kept_aside_with_its_reason() {
             );
         }
     }
-    let terminated = r#"weida_gateway_nats_terminated_total{broker="n"}"#;
-    gateway.metric_reaches(terminated, 4.0).await;
+    let acked = r#"weida_gateway_nats_acked_total{broker="n"}"#;
+    gateway.metric_reaches(acked, 400.0).await;
     gateway.law_holds().await;
 }
 

@@ -58,8 +58,8 @@ bind = "127.0.0.1:{}"
     ))
     .await;
 
-    let terminated = r#"weida_gateway_nats_terminated_total{broker="n"}"#;
-    gateway.metric_reaches(terminated, 3.0).await;
+    let dead_letters = r#"weida_gateway_route_dead_letters{route="data"}"#;
+    gateway.metric_reaches(dead_letters, 3.0).await;
     other.keeps("DATA", 1).await;
     other.keeps("KV_cfg", 1).await;
     assert_eq!(

@@ -16,7 +16,7 @@ export function middle({ nodes, edges }, open) {
     const name = edge.tenant ?? foreign?.label ?? "weida";
     groups.set(name, [...(groups.get(name) ?? []), edge]);
   }
-  const worst = ["broken", "blocked", "retrying", "flowing", "paused", "idle"];
+  const worst = ["broken", "failing", "blocked", "retrying", "flowing", "paused", "idle"];
   return [...groups].flatMap(([name, routes]) => {
     if (open.has(name) || routes.length === 1) return routes.map((edge) => ({ ...one(edge), group: name }));
     const ends = new Map();

@@ -77,7 +77,7 @@ function drops() {
       h("a", { href: `#routes/${encodeURIComponent(row.name)}` }, row.name), bar(row.causes, longest), h("span", { class: "number" }, count(of(row)))))), legend(causes));
 }
 
-const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["waiting", "In flight"]];
+const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["requeued", "Requeued"], ["waiting", "In flight"]];
 
 /** The law that every message ends in one place: since startup; Unaccounted should be 0. */
 export function conservation(all) {

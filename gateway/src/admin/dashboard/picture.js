@@ -17,6 +17,7 @@ const SHAPES = {
   blocked: "M4 4h8v8H4Z M4 12 12 4",
   retrying: "M12.2 6.2A4.6 4.6 0 1 0 12.6 9.4M12.6 3v3.4H9.2",
   paused: "M5.5 4v8M10.5 4v8",
+  failing: "M8 3v6M8 12v1",
   broken: "M4 4l8 8M12 4l-8 8",
 };
 

@@ -42,7 +42,7 @@ impl BrokerInfo {
             protocol: broker.protocol.to_owned(),
             version: broker.version.as_deref().map(str::to_owned),
             state: broker.state.to_owned(),
-            reason: broker.reason.map(str::to_owned),
+            reason: broker.reason.as_deref().map(str::to_owned),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),
             connects: broker.connects,
             last_error: state.pulse().broker_error(&broker.name),

@@ -157,7 +157,7 @@ pub(in crate::admin) async fn replay_route(
             "missing or invalid `since`: use a duration such as `?since=5m`",
         ));
     };
-    let messages = route.parts().kept.replay_since(time).await;
+    let messages = route.replay_since(time).await;
     info!(code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller, "operator replayed delivered messages");
     let more = json!({ "route": route.id().as_str(), "messages": messages });
     caller.note(state, "route-replay", more);
@@ -170,7 +170,7 @@ fn unreadable(error: &StoreError) -> Problem {
 }
 
 fn letters(route: &RouteHandle) -> Result<&Arc<Letters>, Problem> {
-    let letters = route.parts().kept.letters.as_ref();
+    let letters = route.letters();
     letters.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.id().as_str()))
 }
 
@@ -203,7 +203,7 @@ pub(in crate::admin) async fn list(
     let (mut items, limit) = (Vec::new(), paging.limit());
     let (mut more, mut bytes) = (false, 0);
     'routes: for (index, route) in routes.iter().enumerate().skip(at.unwrap_or(0)) {
-        let Some(letters) = &route.parts().kept.letters else {
+        let Some(letters) = route.letters() else {
             continue;
         };
         let mut after = from.filter(|_| at == Some(index)).map(|(_, number)| number);
@@ -332,7 +332,7 @@ async fn act_on_all(
         return Err(Problem::malformed("missing route: add `?route=NAME`"));
     };
     let route = find(state, name)?;
-    let letters = route.parts().kept.letters.as_ref();
+    let letters = route.letters();
     let numbers = letters.map_or_else(Vec::new, |it| it.numbers());
     act_on(state, caller, &route, action, numbers)
         .await
@@ -346,12 +346,11 @@ async fn act_on(
     action: &str,
     numbers: Vec<u64>,
 ) -> Result<Done, Problem> {
-    let kept = &route.parts().kept;
     let messages = match action {
         "replay" => {
-            let held = usize::from(kept.halt.is_stopped());
-            kept.halt.go_on();
-            held + kept.replay(numbers)
+            let held = usize::from(route.engine().is_halted());
+            route.engine().resume();
+            held + route.replay(numbers)
         }
         "discard" => {
             let letters = letters(route)?;

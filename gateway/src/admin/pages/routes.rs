@@ -33,10 +33,12 @@ pub(crate) struct RouteView {
     delivery: String,
     /// How far a message must get before it is acknowledged to the source.
     ack_on: String,
-    /// `flowing`, `idle`, `blocked`, `retrying`, `paused`, `broken`.
+    /// `flowing`, `idle`, `blocked`, `retrying`, `failing`, `paused`, `broken`.
     pub(crate) state: String,
     /// Why the route is not delivering.
     reason: Option<String>,
+    /// How long the route has been waiting for that reason, if known.
+    waiting_seconds: Option<f64>,
     /// Most recent error that delayed or lost a message.
     last_error: Option<LastError>,
     /// The losses that the route's configuration permits.
@@ -45,10 +47,13 @@ pub(crate) struct RouteView {
     received: u64,
     /// Messages delivered to the destination.
     delivered: u64,
-    /// Messages excluded by a `where` condition.
+    /// Messages excluded by a `where` condition, as an echo or duplicate, or for lack of a
+    /// subscriber.
     filtered: u64,
     /// Messages that expired before delivery.
     expired: u64,
+    /// Messages returned to a source that will redeliver them.
+    requeued: u64,
     /// Messages dropped, by cause.
     dropped: BTreeMap<String, u64>,
     /// Messages dead-lettered.
@@ -100,40 +105,43 @@ pub(crate) struct TopicDrops {
 impl RouteView {
     pub(crate) fn of(state: &State, route: &RouteHandle, now: Instant) -> Self {
         let config = &route.config().route;
-        let row = route.parts().ledger.snapshot();
-        let stats = &route.parts().stats;
-        let (is, reason) = route.state(now);
+        let row = route.engine().counters();
+        let stats = route.stats();
+        let status = route.engine().status(now);
         let dropped = row.dropped.iter().filter(|(_, count)| *count > 0);
         let rate = state.pulse().rate(route.id());
-        let letters = route.parts().kept.letters.as_ref();
-        let latency = |share| quantile(stats.latency(), share);
+        let letters = route.letters();
+        let histogram = route.engine().latency();
+        let latency = |share| quantile(&histogram, share);
         Self {
             name: route.id().as_str().to_owned(),
             direction: route.config().direction().to_owned(),
-            pattern: config.pattern.to_string(),
+            pattern: route.config().pattern.to_string(),
             delivery: config.delivery.to_string(),
             ack_on: config.ack_on.to_string(),
-            state: is.as_str().to_owned(),
-            reason: reason.map(str::to_owned),
+            state: status.state.as_str().to_owned(),
+            reason: status.reason.map(Into::into),
+            waiting_seconds: status.since.map(|since| now.saturating_duration_since(since).as_secs_f64()),
             last_error: state.pulse().route_error(route.id()),
             loss: config.loss.iter().map(ToString::to_string).collect(),
             received: row.received,
             delivered: row.delivered,
             filtered: row.filtered,
             expired: row.expired,
+            requeued: row.requeued,
             dropped: dropped
                 .map(|(cause, count)| (cause.as_str().to_owned(), count))
                 .collect(),
             dead_lettered: row.dead_lettered.total(),
             dead_letters: letters.map_or(0, |it| it.held().0),
-            spooled_bytes: row.shelved_bytes,
+            spooled_bytes: row.spooled_bytes,
             in_flight: row.in_flight,
             queued: row.queued,
             difference: row.difference(),
             indeterminate: row.indeterminate,
-            duplicates_possible: stats.duplicates_possible(),
-            duplicates_suppressed: stats.duplicates_suppressed(),
-            breaker: route.terms().flow.breaker_state().as_str().to_owned(),
+            duplicates_possible: row.duplicates_possible,
+            duplicates_suppressed: row.duplicates_suppressed,
+            breaker: route.engine().breaker_state().as_str().to_owned(),
             redials: stats.redials(),
             copies_dropped: copies_dropped(route),
             oldest_age_seconds: route.oldest_age(now).as_secs_f64(),
@@ -279,7 +287,7 @@ fn set_paused(
     route: &RouteHandle,
     paused: bool,
 ) -> Json<RouteView> {
-    let changed = route.parts().pause.set(paused);
+    let changed = route.engine().set_paused(paused);
     let what = if paused {
         "route-pause"
     } else {

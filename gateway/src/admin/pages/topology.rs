@@ -104,7 +104,7 @@ pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Jso
             rate: rate.delivered,
             drop_rate: rate.dropped,
             lost_lately: state.pulse().lost_lately(route.id()),
-            tenant: config.tenant.as_deref().map(str::to_owned),
+            tenant: config.route.tenant.as_deref().map(str::to_owned),
             state: route.state(now).0.as_str().to_owned(),
         });
     }

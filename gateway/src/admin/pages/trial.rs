@@ -1,15 +1,19 @@
 //! A message that is judged by a route and never sent.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::{Captures, Envelope, Meta, Outcome, ReservedNames, Space, WEIDA};
-use weida_core::Topic;
+use weida_bridge::{
+    Envelope, GatewayId, Outcome, Principal, ReservedNames, SessionRef, Space, Topic,
+};
 
 use crate::admin::problem::Problem;
 use crate::config::valid::{End, ForeignEnd, NatsPlace};
 use crate::route::RouteHandle;
+use crate::route::rules::Rules;
 
 /// Largest payload that is pretended.
 const MAX_PAYLOAD: usize = 256 << 20;
@@ -99,66 +103,47 @@ impl Trial {
             return Err(Problem::malformed("`payload_bytes` exceeds 256 MiB"));
         }
         let config = route.config();
-        let (space, filter) = match &config.from {
-            End::Foreign(end) => (end.space(), end.filter().map(str::to_owned)),
-            End::Weida(_) => (&WEIDA, Some(config.source_filter())),
+        let space = config.route.source_syntax;
+        let filter = match &config.from {
+            End::Foreign(end) => end.filter(),
+            End::Weida(_) => Some(config.route.filter.as_str()),
         };
-        if let Some(reads) = unread(&config.from, space, filter.as_deref(), &self.topic) {
+        if let Some(reads) = unread(&config.from, space, filter, &self.topic) {
             let reason = format!("the route reads {reads}");
             return Ok(TrialResult::not_sent("no-match", reason));
         }
-        // Without a filter there is nothing but the rest, where a space has a word for it.
-        let filter = filter.unwrap_or_else(|| space.wildcards()[1].unwrap_or_default().to_owned());
-        let mut meta = Meta::default();
-        for (name, value) in &self.meta {
-            let pushed = meta.push(name.as_str(), value.as_str());
-            pushed.map_err(|error| Problem::malformed(error.to_string()))?;
-        }
-        let captures = Captures::new(space, &filter, &self.topic)
-            .meta(&meta)
-            .user(self.user.as_deref());
-        let name = match config.route.topic.render(&captures) {
-            Ok(name) => name,
-            Err(error) => return Ok(TrialResult::not_sent("refused", error.to_string())),
-        };
-        // The rules look at the name in weida's spelling.
-        let topic = match &config.from {
-            End::Foreign(_) => name.clone(),
-            End::Weida(_) => self.topic,
-        };
-        let name = match &config.onward {
-            None => name,
-            Some(onward) => {
-                let filter = config.source_filter();
-                let captures = Captures::new(&WEIDA, &filter, &name)
-                    .meta(&meta)
-                    .user(self.user.as_deref());
-                match onward.topic.render(&captures) {
-                    Ok(name) => name,
-                    Err(error) => return Ok(TrialResult::not_sent("refused", error.to_string())),
-                }
-            }
-        };
-        let checked = reserved_names(&config.to).check(&name, || {
-            let filter = config.source_filter();
-            let captures = Captures::new(&WEIDA, &filter, &topic);
-            config.outward().topic.literal_prefix(&captures)
-        });
-        if let Err(error) = checked {
-            return Ok(TrialResult::not_sent("refused", error.to_string()));
-        }
-        let topic = match Topic::new(topic) {
-            Ok(topic) => topic,
-            Err(error) => return Ok(TrialResult::not_sent("refused", error.to_string())),
-        };
         let now = Instant::now();
         // Nobody reads them, and the system gives zeros that take no room.
         let payload = Bytes::from(vec![0; self.payload_bytes]);
-        let mut envelope = Envelope::new(route.id().clone(), topic, payload, now);
+        let mut envelope = Envelope::new(Topic::new(space, self.topic), payload, now);
         envelope.content_type = self.content_type.map(Into::into);
-        envelope.meta = meta;
-        Ok(match route.terms().rules.apply(&mut envelope, now) {
-            Ok(()) => TrialResult {
+        for (name, value) in &self.meta {
+            let pushed = envelope.meta.push(name, value);
+            pushed.map_err(|error| Problem::malformed(error.to_string()))?;
+        }
+        envelope.session = self.user.map(|user| {
+            Arc::new(SessionRef {
+                adapter: "admin",
+                listener: "admin".into(),
+                principal: Some(Principal::user(&user)),
+                foreign: user.into(),
+                address: None,
+            })
+        });
+        // A test message has no loop marks, so the other routes do not matter.
+        let rules = Rules::new(config, &[], GatewayId([0; 8]), Arc::default());
+        if let Err((outcome, reason)) = rules.apply(&mut envelope, now) {
+            let (result, reason) = match outcome {
+                Outcome::Filtered => ("filtered", &*reason),
+                Outcome::Refused(refusal) => ("refused", refusal.cause().as_str()),
+                Outcome::Dropped(cause) => ("dropped", cause.as_str()),
+                _ => ("dropped", &*reason),
+            };
+            return Ok(TrialResult::not_sent(result, reason.to_owned()));
+        }
+        let reserved = reserved_names(&config.to);
+        Ok(match config.route.destination_name(&envelope, &reserved) {
+            Ok(name) => TrialResult {
                 result: "sent".to_owned(),
                 reason: None,
                 name: Some(name),
@@ -169,17 +154,7 @@ impl Trial {
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect(),
             },
-            Err(Outcome::Filtered) => {
-                let reason = "a `where` condition does not match".to_owned();
-                TrialResult::not_sent("filtered", reason)
-            }
-            Err(Outcome::Refused(refusal)) => {
-                TrialResult::not_sent("refused", refusal.cause().as_str().to_owned())
-            }
-            Err(Outcome::Dropped(cause)) => {
-                TrialResult::not_sent("dropped", cause.as_str().to_owned())
-            }
-            Err(_expired) => TrialResult::not_sent("dropped", "expired".to_owned()),
+            Err(rejected) => TrialResult::not_sent("refused", rejected.reason),
         })
     }
 }

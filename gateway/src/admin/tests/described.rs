@@ -5,14 +5,14 @@ use std::path::Path;
 use serde_json::Value;
 use tokio::time::Instant;
 use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{Outcome, TurnedAway};
+use weida_bridge::TurnedAway;
 
 use super::operators::exchange;
 use super::*;
 use crate::audit::Audit;
 use crate::config::valid::{AuditSettings, AuditTo};
 use crate::state::{BrokerView, Order, Reloaded};
-use crate::{logging, policy};
+use crate::logging;
 
 /// What a schema of the description says of a value; the place of the first that does not fit.
 fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(), String> {
@@ -86,10 +86,6 @@ fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
 /// A process that has one of everything, but for a peer.
 async fn busy(folder: &Path) -> Arc<State> {
     let state = letters::with_letters([b"a", b"b", b"c"]).await;
-    let route = &state.routes()[0];
-    let foot = tower::service_fn(|_| std::future::ready(Ok(Outcome::Receipt)));
-    // Dead letters are sent again through the stack.
-    drop(policy::waiting(route.parts(), route.terms(), foot));
     state.reloads().begin(config().loaded);
     state.set_bound(vec![Bound {
         name: "mqtt".into(),
@@ -106,7 +102,7 @@ async fn busy(folder: &Path) -> Arc<State> {
             protocol: "mqtt",
             version: Some("5".into()),
             state: "connecting",
-            reason: Some("refused"),
+            reason: Some("refused".into()),
             since: Instant::now(),
             connects: 1,
             in_flight: 0,

@@ -4,12 +4,11 @@ use bytes::Bytes;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Envelope, MemoryStore};
-use weida_core::Topic;
+use weida_bridge::engine::{DeadLetter, RouteStore};
+use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
 
 use super::*;
-use crate::config::valid::DeadLetterBounds;
-use crate::kept::{Kept, Why};
+use crate::kept::Kept;
 
 /// A process whose only route has these dead letters.
 pub(super) async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
@@ -18,22 +17,19 @@ pub(super) async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
     let hub = r#"to = { weida = "weida://sha256:abababababababababababababababababababababababababababababababab@hub:7443/in", pattern = "push" }"#;
     let text = FILE.replace(r#"to = { weida = "/mqtt", pattern = "publish" }"#, hub);
     let route = config_of(&text).routes[0].clone();
-    let (cut, own) = (CancellationToken::new(), GatewayId([1; 8]));
-    let route = RouteHandle::new(route, own, cut, Instant::now(), Some(&kept));
-    let letters = route.parts().kept.letters.clone().unwrap();
+    let route = RouteHandle::detached(route, GatewayId([1; 8]), Some(&kept));
     for payload in payloads {
-        let topic = Topic::new("plant.a").unwrap();
         let payload = Bytes::copy_from_slice(payload);
-        let mut message = Envelope::new("up".into(), topic, payload, Instant::now());
+        let mut message = Envelope::new(Topic::new(&WEIDA, "plant.a"), payload, Instant::now());
         message.meta.push("site", "7").unwrap();
-        let why = Why {
+        let letter = DeadLetter {
+            envelope: Arc::new(message),
             cause: DropCause::RefusedByDestination,
             attempts: 2,
-            error: "no".into(),
+            reason: "no".into(),
             row: None,
         };
-        let bounds = DeadLetterBounds::default();
-        letters.keep(&message, &why, &bounds).await.unwrap();
+        route.storage().unwrap().dead_letter(letter).await.unwrap();
     }
     let key = Fingerprint::of_spki(b"k");
     State::new("plant-7".into(), key, vec![route], Vec::new())

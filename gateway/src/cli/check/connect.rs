@@ -10,9 +10,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::client as nodes;
 use weida_amqp::amqp091 as amqp;
-use weida_bridge::{
-    Deliveries, Fabric, FabricError, FabricErrorKind, Ledger, RouteId, RouteService,
-};
+use weida_bridge::{Fabric, FabricError, RouteId, SinkHandle, SourceHandle};
 use weida_mqtt::client as mqtt;
 use weida_mqtt::codec::ClientId;
 use weida_nats::client as nats;
@@ -263,15 +261,11 @@ fn to_nats(config: &Config, stop: &CancellationToken) -> Result<(Vec<Visit>, Run
 struct NoRoutes;
 
 impl Fabric for NoRoutes {
-    fn ingress(&self, _: &RouteId) -> Result<RouteService, FabricError> {
-        Err(FabricErrorKind::UnknownRoute.into())
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, FabricError> {
+        Err(FabricError::UnknownRoute)
     }
 
-    fn deliveries(&self, _: &RouteId) -> Result<Deliveries, FabricError> {
-        Err(FabricErrorKind::UnknownRoute.into())
-    }
-
-    fn ledger(&self, _: &RouteId) -> Result<Arc<Ledger>, FabricError> {
-        Err(FabricErrorKind::UnknownRoute.into())
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, FabricError> {
+        Err(FabricError::UnknownRoute)
     }
 }

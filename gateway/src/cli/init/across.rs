@@ -1,6 +1,4 @@
 //! The routes that `init` writes between brokers: from each one straight to each other one.
-//!
-//! So no message has to pass the gateway twice, and the mark that ends a circle ends nothing else. `[gateway.md 8.2]`
 
 use std::fmt;
 
@@ -18,9 +16,8 @@ enum Side<'a> {
 const HEADING: &str = "
 # ---- Routes between brokers ---------------------------------------------------------------------
 # Topics keep their levels: plant/7/temp in MQTT is plant.7.temp elsewhere. The gateway marks the
-# messages it forwards, which prevents loops. These routes are at-most-once: if a destination is
-# down and its buffer is full, new messages are dropped and counted, so other routes keep flowing.
-# See the cookbook for routes that lose nothing. Delete the routes you do not need.
+# messages it forwards, so each broker gets one copy. Each route has the strongest guarantee that
+# its ends allow; `check` prints it. Delete the routes you do not need.
 ";
 
 pub(super) fn write(f: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
@@ -41,9 +38,6 @@ pub(super) fn write(f: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
 name = "{name}"
 from = {{ {from} }}
 to = {{ {to} }}
-delivery = "at-most-once"
-ordering = "per-key"
-overflow = "drop-newest"
 "#
             )?;
         }
@@ -62,11 +56,11 @@ impl Side<'_> {
     /// The keys of a route's `from`.
     fn read_by(self, route: &str) -> Option<String> {
         let Self::Broker(broker) = self else {
-            return Some(format!(r##"listen = "{CLIENTS}", filter = "#", qos = 1"##));
+            return Some(format!(r##"listen = "{CLIENTS}", filter = "#""##));
         };
         let Broker { name, reads, .. } = broker;
         Some(match broker.kind {
-            Kind::Mqtt => format!(r#"broker = "{name}", filter = "{reads}", qos = 1"#),
+            Kind::Mqtt => format!(r#"broker = "{name}", filter = "{reads}""#),
             Kind::Amqp => format!(
                 r##"broker = "{name}", queue = "weida-{route}", declare = {{ exclusive = true }}, bind = {{ exchange = "{reads}", key = "#" }}"##
             ),
@@ -80,17 +74,12 @@ impl Side<'_> {
     /// The keys of a route's `to`.
     fn written(self) -> Option<String> {
         let Self::Broker(broker) = self else {
-            return Some(format!(
-                r#"listen = "{CLIENTS}", topic = "{{topic}}", qos = 1"#
-            ));
+            return Some(format!(r#"listen = "{CLIENTS}""#));
         };
         let Broker { name, reads, .. } = broker;
         Some(match broker.kind {
-            Kind::Mqtt => format!(r#"broker = "{name}", topic = "{{topic}}", qos = 1"#),
-            Kind::Amqp => format!(
-                r#"broker = "{name}", exchange = "{reads}", routing_key = "{{topic}}", mandatory = false"#
-            ),
-            Kind::Nats => format!(r#"broker = "{name}", subject = "{{topic}}""#),
+            Kind::Mqtt | Kind::Nats => format!(r#"broker = "{name}""#),
+            Kind::Amqp => format!(r#"broker = "{name}", exchange = "{reads}", mandatory = false"#),
             Kind::Amqp10 | Kind::Zmq => return None,
         })
     }

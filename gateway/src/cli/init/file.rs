@@ -224,15 +224,11 @@ fn write_routes(f: &mut fmt::Formatter<'_>, broker: &Broker) -> fmt::Result {
 name = "{name}-in"
 from = {{ broker = "{name}", queue = "weida-{name}", declare = {{ exclusive = true }}, bind = {{ exchange = "{reads}", key = "#" }} }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-delivery = "at-most-once"          # the queue is exclusive and is deleted on disconnect
 
 [[route]]                          # a weida push to /to-{name} with topic orders goes to queue orders
 name = "{name}-out"
 from = {{ weida = "/to-{name}", pattern = "pull" }}
 to = {{ broker = "{name}", exchange = "", routing_key = "{{topic}}" }}
-delivery = "at-least-once"         # acknowledged after the broker confirms; a message with no
-                                   # matching queue becomes a dead letter
-ack_on = "accepted"
 "##
         ),
         Kind::Amqp10 => write!(
@@ -242,7 +238,7 @@ ack_on = "accepted"
 name = "{name}-in"
 from = {{ broker = "{name}", address = "{reads}" }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-delivery = "at-most-once"          # to settle only after delivery, `push` to a weida peer instead
+# Messages wait for a subscriber. For at-least-once delivery, `push` to a weida peer instead.
 # A route in the other direction needs its own address: to = {{ broker = "{name}", address = "ANOTHER" }}
 "##
         ),
@@ -253,14 +249,13 @@ delivery = "at-most-once"          # to settle only after delivery, `push` to a 
 name = "{name}-in"
 from = {{ broker = "{name}", subject = "{reads}" }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-delivery = "at-most-once"          # core NATS stores nothing; `stream` and `consumer` use JetStream
+# Core NATS stores nothing. To read from JetStream, use `stream` and `consumer`.
 
 [[route]]                          # a weida push to /to-{name} with topic cmd.7.open goes to that subject
 name = "{name}-out"
 from = {{ weida = "/to-{name}", pattern = "pull" }}
-to = {{ broker = "{name}", subject = "{{topic}}" }}
-delivery = "at-most-once"          # set `expect_stream` to get JetStream acknowledgements
-ack_on = "receipt"
+to = {{ broker = "{name}" }}
+# For at-least-once delivery, name a JetStream stream with `expect_stream`.
 "##
         ),
         Kind::Zmq => write!(
@@ -270,7 +265,6 @@ ack_on = "receipt"
 name = "{name}-in"
 from = {{ socket = "{name}", prefix = ["{reads}"] }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-delivery = "at-most-once"          # ZeroMQ has no acknowledgements
 "##
         ),
     }
@@ -287,16 +281,13 @@ fn write_mqtt_routes(
         r##"
 [[route]]                          # copies plant/7/temp to weida subscribers of /{name} as plant.7.temp
 name = "{name}-in"
-from = {{ {end} = "{name}", filter = "{filter}", qos = 1 }}
+from = {{ {end} = "{name}", filter = "{filter}" }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-delivery = "at-most-once"          # each subscriber gets a copy and does not acknowledge it
 
 [[route]]                          # a weida push to /to-{name} with topic cmd.7.open is published as cmd/7/open
 name = "{name}-out"
 from = {{ weida = "/to-{name}", pattern = "pull" }}
-to = {{ {end} = "{name}", topic = "{{topic}}", qos = 1 }}
-delivery = "at-least-once"         # acknowledged after the MQTT side acknowledges
-ack_on = "receipt"
+to = {{ {end} = "{name}" }}
 "##
     )
 }

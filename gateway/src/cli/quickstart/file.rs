@@ -74,21 +74,19 @@ const DEMO_ROUTES: &str = r##"
 name = "mqtt-to-amqp"
 from = { listen = "mqtt", filter = "jobs/#" }
 to = { listen = "amqp", address = "/jobs" }
-delivery = "at-most-once"
 
 # An AMQP message sent to /to-mqtt with subject cmd.7.open is published to cmd/7/open.
 [[route]]
 name = "amqp-to-mqtt"
 from = { listen = "amqp", address = "/to-mqtt" }
-to = { listen = "mqtt", topic = "{topic}", qos = 1 }
-delivery = "at-most-once"
+to = { listen = "mqtt" }
+delivery = "at-most-once"          # admits senders that settle their messages in advance
 
 # ZeroMQ subscribers receive two frames: the topic and the payload.
 [[route]]
 name = "mqtt-to-zmq"
 from = { listen = "mqtt", filter = "prices/#" }
 to = { socket = "zmq" }
-delivery = "at-most-once"
 "##;
 
 const DEMO_GRANTS: &str = r##"
@@ -117,9 +115,7 @@ url = "nats://{server}"
 [[route]]
 name = "mqtt-to-nats"
 from = {{ listen = "mqtt", filter = "demo/#" }}
-to = {{ broker = "nats", subject = "{{topic}}" }}
-delivery = "at-most-once"
-overflow = "drop-newest"           # do not block MQTT publishers while NATS is down
+to = {{ broker = "nats" }}
 "#
     )
 }
@@ -177,16 +173,13 @@ require_client_identity = false    # peers need no key, and all of them count as
 name = "mqtt-to-weida"
 from = {{ listen = "mqtt", filter = "{filter}" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
-delivery = "at-most-once"          # every subscriber gets a copy; there is no acknowledgement
 
 # A weida message pushed to /to-mqtt with topic cmd.7.open is published to cmd/7/open.
-# A message without a topic is rejected.
+# It waits until an MQTT client subscribes. A message without a topic is rejected.
 [[route]]
 name = "weida-to-mqtt"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
-delivery = "at-most-once"
-ack_on = "sent"
+to = {{ listen = "mqtt" }}
 {routes}{nats}
 # ---- Access control: everything that is not granted is denied ---------------------------------
 

@@ -519,7 +519,7 @@ fn unbound_paths(view: &View<'_>, on: &[&Built], routes: &[BuiltRoute], report: 
             let bound = routes.iter().any(|it| match it.config.weida() {
                 Some(WeidaEnd::Bind { path }) => {
                     path.as_str() == text.text
-                        && (it.config.route.pattern == weida_bridge::Pattern::Publish) == publishes
+                        && (it.config.pattern == weida_bridge::Pattern::Publish) == publishes
                 }
                 Some(WeidaEnd::Dial { .. }) | None => false,
             });

@@ -67,7 +67,6 @@ pub(super) fn listener(
             .duration("handshake_timeout")
             .unwrap_or(usual.handshake_timeout),
         idle_timeout: own.duration("idle_timeout").unwrap_or(usual.idle_timeout),
-        max_hold: own.duration("max_hold").unwrap_or(usual.max_hold),
         max_message_bytes,
         max_frame_bytes: frame.and_then(Result::ok).unwrap_or(usual.max_frame_bytes),
         durable_terminus: false,
@@ -196,9 +195,6 @@ pub(super) fn broker(
                 .into(),
             frame_max: frame.and_then(Result::ok).unwrap_or(client.frame_max),
             channel_max: own.int("channel_max").unwrap_or(client.channel_max),
-            consumer_timeout: own
-                .duration("consumer_timeout")
-                .unwrap_or(client.consumer_timeout),
             name: client.name,
         },
     })

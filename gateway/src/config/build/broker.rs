@@ -149,11 +149,9 @@ fn client(
     );
     let reached = addrs.iter().map(|addr| (&*addr.host, addr.tls));
     plaintext(view, reached, password.is_some(), "`mqtts://`", report);
-    let client_id = match own.text("client_id") {
-        Some(text) => text.text.to_owned(),
-        None => format!("weida-{}", context.gateway),
-    };
-    let client_id = legal(&own, "client_id", ClientId::parse(&client_id).ok(), report);
+    // The default is completed at the start, when the gateway's identity is known.
+    let client_id = own.text("client_id").map_or("weida", |text| text.text);
+    let client_id = legal(&own, "client_id", ClientId::parse(client_id).ok(), report);
     let user = view.text("username");
     let user_name =
         user.map(|text| legal(view, "username", UserName::parse(text.text).ok(), report));
@@ -161,16 +159,10 @@ fn client(
         let topic = TopicName::parse(text.text).ok();
         legal(&own, "availability", topic, report)
     });
-    if own.bool("echo_window") == Some(true) && own.int("connections").unwrap_or(1) > 1 {
-        let message =
-            "`echo_window` works with one connection: each knows only what it wrote itself";
-        let help = "`connections = 1`, or no `echo_window`".to_owned();
-        let path = own.key_path("connections");
-        report.error("E007", own.at("connections"), &path, message, help);
-    }
     let client = Client::new(name?, addrs.first()?.clone(), client_id?);
     Some(Client {
         addrs,
+        client_id_is_default: !own.has("client_id"),
         user_name: user_name.flatten(),
         password: password.map(|it| Password::new(it.reveal().to_owned().into())),
         tls,
@@ -194,7 +186,7 @@ fn client(
         keep_alive: own
             .duration("keep_alive")
             .unwrap_or(Duration::from_secs(30)),
-        no_local: own.bool("no_local").unwrap_or(true),
+        no_local: own.bool("no_local").unwrap_or(client.no_local),
         retain_as_published: own.bool("retain_as_published").unwrap_or(true),
         retain_sync: own.bool("retain_sync").unwrap_or(false),
         connections: own.int("connections").unwrap_or(1),
@@ -202,7 +194,6 @@ fn client(
             Some("lower") => QosCap::Lower,
             _ => QosCap::Refuse,
         },
-        echo_window: own.bool("echo_window").unwrap_or(false),
         availability: availability.flatten(),
         follow_redirect: own.bool("follow_redirect").unwrap_or(false),
         max_message_bytes: context.limits.max_message_bytes,

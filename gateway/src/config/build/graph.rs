@@ -10,26 +10,11 @@ use weida_mqtt::client::VersionChoice;
 
 use super::super::report::Report;
 use super::super::valid::{
-    Bind, Broker, BrokerEnd, End, ForeignEnd, ListenKind, NatsEnd, WeidaEnd, ZmqListen,
+    Bind, Broker, BrokerEnd, End, ForeignEnd, ListenKind, Location, NatsEnd, WeidaEnd, ZmqListen,
 };
 use super::broker::named;
 use super::listen::Built;
 use super::route::BuiltRoute;
-
-/// Where a message stands between two routes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Node {
-    /// The clients of a listener group.
-    Group(String),
-    /// An existing broker.
-    Broker(String),
-    /// The peers of a ZeroMQ socket.
-    Socket(String),
-    /// A path bound on this gateway.
-    Path(String),
-    /// Somewhere else: nothing is known.
-    Elsewhere,
-}
 
 /// One level of a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,9 +26,9 @@ enum Level {
 
 struct Edge<'a> {
     route: &'a BuiltRoute,
-    from: Node,
+    from: Location,
     reads: Vec<Level>,
-    to: Node,
+    to: Location,
     writes: Vec<Level>,
 }
 
@@ -66,7 +51,7 @@ pub(super) fn cycles(
     for cycle in told {
         // What a broker does with a message is its own affair, unless the configuration says it.
         let is_open = |(one, next): (&usize, &usize)| {
-            matches!(edges[*one].to, Node::Broker(_)) && !feeds(&edges[*one], &edges[*next])
+            matches!(edges[*one].to, Location::Broker(_)) && !feeds(&edges[*one], &edges[*next])
         };
         if cycle.iter().any(|index| edges[*index].route.allow_cycle)
             || cycle.iter().zip(cycle.iter().cycle().skip(1)).any(is_open)
@@ -113,16 +98,16 @@ fn feeds(writer: &Edge<'_>, reader: &Edge<'_>) -> bool {
     })
 }
 
-/// What one route writes to a broker comes back through another that reads it there, wherever it went before. 5.0 can be told
-/// not to send it, and carries the mark of the gateways it passed; 3.1.1 knows neither. `[mqtt R4]`
+/// Reports routes whose messages come back from an MQTT 3.1.1 broker without their loop marks. A
+/// connection restores the marks only of the messages that it published itself.
 fn echoes(edges: &[Edge<'_>], brokers: &[Broker], report: &mut Report) {
     for writer in edges {
-        let Node::Broker(name) = &writer.to else {
+        let Location::Broker(name) = &writer.to else {
             continue;
         };
         let client = named(brokers, name).and_then(Broker::mqtt);
-        let marks =
-            client.is_none_or(|client| client.version == VersionChoice::V5 || client.echo_window);
+        let marks = client
+            .is_none_or(|client| client.version == VersionChoice::V5 || client.connections == 1);
         let reader = edges.iter().find(|reader| {
             follows(writer, reader) && !reader.route.allow_cycle && !writer.route.allow_cycle
         });
@@ -133,7 +118,7 @@ fn echoes(edges: &[Edge<'_>], brokers: &[Broker], report: &mut Report) {
             "what this route writes to `{name}` would come back through route `{}`: MQTT 3.1.1 can't mark it",
             reader.route.config.route.id
         );
-        let help = "say `mqtt = { version = \"5\" }` in the broker, make the names disjoint, or accept `echo_window = true`";
+        let help = "say `mqtt = { version = \"5\" }` in the broker, make the names disjoint, or remove `mqtt.connections`";
         report.error("E039", &writer.route.at, &writer.route.path, message, help);
     }
 }
@@ -160,7 +145,7 @@ fn walk(edges: &[Edge<'_>], path: &mut Vec<usize>, told: &mut Vec<Vec<usize>>) {
 }
 
 fn follows(one: &Edge<'_>, other: &Edge<'_>) -> bool {
-    one.to == other.from && one.to != Node::Elsewhere && overlap(&one.writes, &other.reads)
+    one.to.is(&other.from) && overlap(&one.writes, &other.reads)
 }
 
 fn edge<'a>(
@@ -191,14 +176,14 @@ fn edge<'a>(
     let space = config.to.foreign().map_or(&WEIDA, ForeignEnd::space);
     Edge {
         route,
-        from: node(read, listen, brokers),
-        to: node(&config.to, listen, brokers),
+        from: location(read, listen, brokers),
+        to: location(&config.to, listen, brokers),
         writes: written(&route.template, &reads, space),
         reads,
     }
 }
 
-fn node(end: &End, listen: &[Built], brokers: &[Broker]) -> Node {
+pub(super) fn location(end: &End, listen: &[Built], brokers: &[Broker]) -> Location {
     match end {
         End::Foreign(ForeignEnd::Mqtt(mqtt)) => listen
             .iter()
@@ -213,24 +198,26 @@ fn node(end: &End, listen: &[Built], brokers: &[Broker]) -> Node {
                 | ListenKind::Zmq(_)
                 | ListenKind::Amqp(_) => None,
             })
-            .map_or(Node::Elsewhere, Node::Group),
+            .map_or(Location::Elsewhere, Location::Group),
         End::Foreign(
             ForeignEnd::Broker(BrokerEnd { broker, .. }) | ForeignEnd::Nats(NatsEnd { broker, .. }),
-        ) => Node::Broker(broker.to_string()),
-        End::Foreign(ForeignEnd::Letters(_)) => Node::Elsewhere,
-        End::Foreign(ForeignEnd::Queue(end)) => Node::Broker(end.broker.to_string()),
-        End::Foreign(ForeignEnd::Exchange(end)) => Node::Broker(end.broker.to_string()),
-        End::Foreign(ForeignEnd::Node(end)) => Node::Broker(end.broker.to_string()),
+        ) => Location::Broker(broker.to_string()),
+        End::Foreign(ForeignEnd::Letters(_)) => Location::Elsewhere,
+        End::Foreign(ForeignEnd::Queue(end)) => Location::Broker(end.broker.to_string()),
+        End::Foreign(ForeignEnd::Exchange(end)) => Location::Broker(end.broker.to_string()),
+        End::Foreign(ForeignEnd::Node(end)) => Location::Broker(end.broker.to_string()),
         // What clients read at an address does not come back from one that they send to.
-        End::Foreign(ForeignEnd::Address(_)) => Node::Elsewhere,
-        End::Foreign(ForeignEnd::Zmq(end)) => Node::Socket(meeting(&end.socket, listen, brokers)),
-        End::Weida(WeidaEnd::Bind { path }) => Node::Path(path.as_str().to_owned()),
+        End::Foreign(ForeignEnd::Address(_)) => Location::Elsewhere,
+        End::Foreign(ForeignEnd::Zmq(end)) => {
+            Location::Socket(meeting(&end.socket, listen, brokers))
+        }
+        End::Weida(WeidaEnd::Bind { path }) => Location::Path(path.as_str().to_owned()),
         End::Weida(WeidaEnd::Dial { address, .. })
             if is_own(&address.host, address.port, listen) =>
         {
-            Node::Path(address.path.clone())
+            Location::Path(address.path.clone())
         }
-        End::Weida(WeidaEnd::Dial { .. }) => Node::Elsewhere,
+        End::Weida(WeidaEnd::Dial { .. }) => Location::Elsewhere,
     }
 }
 

@@ -152,9 +152,6 @@ pub(super) fn limits(root: &View<'_>, report: &mut Report) -> Limits {
         max_held_bytes: view
             .bytes("max_held_bytes")
             .unwrap_or(default.max_held_bytes),
-        max_meta_entries: view
-            .int("max_meta_entries")
-            .unwrap_or(default.max_meta_entries),
         max_meta_bytes: view
             .bytes("max_meta_bytes")
             .unwrap_or(default.max_meta_bytes),

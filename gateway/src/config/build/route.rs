@@ -13,16 +13,16 @@ mod stack;
 
 use std::sync::Arc;
 
-use weida_bridge::{Direction, Route, RouteId, Template, WEIDA};
+use weida_bridge::{Route, RouteId};
 
 use super::super::report::{Report, nearest};
 use super::super::tree::Origin;
 use super::super::valid::{
-    Broker, End, ForeignEnd, Limits, ListenKind, RouteConfig, WeidaEnd, WeidaListen,
+    Broker, End, ForeignEnd, Limits, ListenKind, RouteConfig, Unroutable, WeidaEnd, WeidaListen,
 };
 use super::listen::Built;
-use super::tenant;
 use super::view::View;
+use super::{graph, tenant};
 
 use self::ends::Ends;
 
@@ -86,36 +86,26 @@ fn route(
     let promise = ends
         .as_ref()
         .and_then(|ends| promise::promise(view, ends, brokers, report));
-    let stack = stack::stack(view, ends.as_ref(), report);
+    let delivery = promise.map(|promise| promise.delivery);
+    let stack = stack::stack(view, ends.as_ref(), delivery, report);
     let (ends, topic, promise) = (ends?, topic?, promise?);
-    stack::without_effect(view, &ends, report);
-    let dead_letter = keep::dead_letter(view, &ends, promise.delivery, report);
+    let on_unroutable = stack::on_unroutable(view, &ends, promise.delivery);
+    if on_unroutable == Unroutable::Filter {
+        stack::without_effect(view, &ends, report);
+    }
+    let dead_letter = keep::dead_letter(view, &ends, promise, report);
     let timeout = view
         .duration("timeout")
         .or_else(|| promise.default_timeout(&ends));
-    // Between two foreign ends the first adapter only respells the name, and the second one builds the new one.
-    let mut flow = flow::flow(view, &ends, listen, tenant.as_deref(), report);
-    // No adapter gives dead letters their names.
-    if matches!(ends.from, End::Foreign(ForeignEnd::Letters(_))) && flow.key.is_none() {
-        flow.key = Some(Template::identity(&WEIDA));
-    }
-    let (topic, renamed) = match ends.onward {
-        Some(pattern) => (Template::identity(&WEIDA), Some((pattern, topic))),
-        // A key is read from the name of the source, which the route sees only when nobody changed it before.
-        None if ends.ingress() && flow.key.is_some() && !topic.is_identity() => {
-            flow.topic = Some(topic);
-            (Template::identity(&WEIDA), None)
-        }
-        None => (topic, None),
-    };
+    let flow = flow::flow(view, &ends, listen, tenant.as_deref(), report);
+    let (source_syntax, filter) = ends.source_filter();
     let route = Route {
         id: RouteId::new(&name?),
-        direction: if ends.ingress() {
-            Direction::Ingress
-        } else {
-            Direction::Egress
-        },
-        pattern: ends.pattern,
+        is_request: ends.is_request(),
+        source_syntax,
+        filter: filter.to_owned(),
+        tenant,
+        nats_names: nats_names(view, &ends, report),
         delivery: promise.delivery,
         ack_on: promise.ack_on,
         topic,
@@ -127,17 +117,15 @@ fn route(
         timeout,
         loss: promise.losses(&ends, stack.overflow),
     };
-    let onward = renamed.map(|(pattern, topic)| Route {
-        direction: Direction::Egress,
-        pattern,
-        topic,
-        ..route.clone()
-    });
     let config = RouteConfig {
         route,
-        onward,
-        tenant,
-        nats_names: nats_names(view, &ends, report),
+        pattern: ends.pattern,
+        delivery_limit: promise.limit,
+        source_location: graph::location(&ends.from, listen, brokers),
+        sink_location: graph::location(&ends.to, listen, brokers),
+        // A broker's responders may be slow, so their attempts are limited only on request.
+        limits_request_attempts: view.has("attempt_timeout")
+            || (ends.to.weida().is_some() && !ends.has_zmq()),
         from: ends.from,
         to: ends.to,
         conditions: stack.conditions,
@@ -149,15 +137,13 @@ fn route(
         retry: stack.retry,
         max_pending_replies: view.int("max_pending_replies").unwrap_or(4096),
         idempotent: view.bool("idempotent").unwrap_or(false),
-        max_hops: view.int("max_hops").unwrap_or(4),
+        max_hops: view.int("max_hops").unwrap_or(8),
         dead_letter,
-        hold_unroutable: view
-            .text("on_unroutable")
-            .is_some_and(|it| it.text == "hold"),
+        on_unroutable,
+        sets_on_unroutable: view.has("on_unroutable"),
         flow,
         max_topic_bytes: limits.max_topic_bytes,
     };
-    flow::order_ends_here(view, &config, report);
     Some(BuiltRoute {
         config,
         at: view.at.clone(),
@@ -220,7 +206,7 @@ fn shared_paths(built: &[BuiltRoute], report: &mut Report) {
         let binds = |it: &&BuiltRoute| matches!(it.config.weida(), Some(Bind { path: other }) if other == path);
         let first = built[..index].iter().find(binds);
         let Some(first) = first else { continue };
-        let (one, other) = (first.config.route.pattern, second.config.route.pattern);
+        let (one, other) = (first.config.pattern, second.config.pattern);
         let (first_id, path) = (first.config.route.id.as_str(), path.as_str());
         if one != other {
             let message = format!("{path} is bound by route `{first_id}` with another pattern");

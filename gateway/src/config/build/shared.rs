@@ -18,7 +18,7 @@ pub(super) fn filters(routes: &[BuiltRoute], report: &mut Report) {
         let Some(WeidaEnd::Dial { address, filter }) = route.config.weida() else {
             continue;
         };
-        if route.config.route.pattern != Pattern::Subscribe {
+        if route.config.pattern != Pattern::Subscribe {
             continue;
         }
         let filters = asked.entry(address.to_string()).or_default();

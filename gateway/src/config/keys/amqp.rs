@@ -9,11 +9,10 @@ pub(super) const LISTEN_AMQP: &[Key] = &[
         "`gateway.name`",
         "What we call ourselves.",
     ),
-    now(
+    super::obsolete(
         "max_hold",
         Kind::Duration(1000, DAY),
-        "`\"10m\"`",
-        "How long a message may wait for its route before its sender has it back.",
+        "a waiting message is no longer returned to its source on a timer",
     ),
     now(
         "idle_timeout",
@@ -82,8 +81,8 @@ pub(super) const BROKER_AMQP: &[Key] = &[
         AMQP10,
         "container_id",
         Kind::Str,
-        "`gateway.name`",
-        "What we call ourselves. Two gateways with one name at one broker take each other's links.",
+        "`gateway.name`-ID",
+        "The container ID. By default it ends in the ID of this gateway's key, because two gateways with one container ID take over each other's links.",
     ),
     of(
         AMQP10,
@@ -134,12 +133,10 @@ pub(super) const BROKER_AMQP: &[Key] = &[
         "`64`",
         "Channels of one connection; each route has one.",
     ),
-    of(
-        AMQP091,
+    super::obsolete(
         "consumer_timeout",
         Kind::Duration(1000, 7 * DAY),
-        "`\"30m\"`",
-        "How long the broker lets a delivery wait before it closes the channel; `max_hold` is below it.",
+        "a route that cannot deliver stops consuming",
     ),
     of(
         AMQP091,

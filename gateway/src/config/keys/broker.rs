@@ -3,7 +3,9 @@
 use super::amqp::BROKER_AMQP;
 use super::nats::BROKER_NATS;
 use super::zmq::{BROKER_CURVE, BROKER_OPTIONS, PATTERN_DOC, PATTERNS};
-use super::{AMQP, HOUR, Key, Kind, MQTT, NATS, SERVERS, YEAR, ZMQ, has, later_but, now, of};
+use super::{
+    AMQP, HOUR, Key, Kind, MQTT, NATS, SERVERS, YEAR, ZMQ, has, later_but, now, obsolete, of,
+};
 
 pub(super) const BROKER: &[Key] = &[
     now(
@@ -79,7 +81,7 @@ pub(super) const BROKER: &[Key] = &[
         "stall_timeout",
         Kind::Duration(100, HOUR),
         "`\"20s\"`",
-        "Messages wait for the broker and none is acknowledged for so long: it is dialled anew.",
+        "How long the broker may acknowledge nothing before the route reports it. The gateway reconnects only if the broker has skipped a message or a subscription, or if pings are off.",
     ),
     now(
         "required",
@@ -231,8 +233,8 @@ const BROKER_MQTT: &[Key] = &[
     now(
         "client_id",
         Kind::Str,
-        "`weida-` and `gateway.name`",
-        "Our name at the broker, and the name of our session there.",
+        "`weida-` and the first 16 digits of the gateway's fingerprint",
+        "The client ID, which names the session at the broker. If it is not set and the store holds a session with this broker, that session's ID is kept.",
     ),
     now(
         "clean_start",
@@ -261,8 +263,8 @@ const BROKER_MQTT: &[Key] = &[
     now(
         "no_local",
         Kind::Bool,
-        "`true`",
-        "Ask the broker not to send our own messages back (5.0).",
+        "`false`",
+        "Ask the broker not to send the gateway's own messages back (5.0). This saves traffic, but no route can then read what another route wrote.",
     ),
     now(
         "retain_as_published",
@@ -288,11 +290,10 @@ const BROKER_MQTT: &[Key] = &[
         "`\"refuse\"`",
         "A route above the broker's Maximum QoS does not run, or runs at that QoS.",
     ),
-    now(
+    obsolete(
         "echo_window",
         Kind::Bool,
-        "`false`",
-        "Drop our own messages when they come back within 5 s (3.1.1). It can eat a genuine repetition.",
+        "the gateway always recognizes its own messages on MQTT 3.1.1",
     ),
     now(
         "availability",

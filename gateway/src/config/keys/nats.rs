@@ -1,6 +1,6 @@
 //! Keys of NATS: what `[[broker]]` has for it, and what the ends of routes say. `[nats 15]`
 
-use super::{DAY, HOUR, Key, Kind, YEAR, has, later_but, now, soon};
+use super::{DAY, HOUR, Key, Kind, YEAR, has, later_but, now, obsolete, soon};
 
 pub(super) const BROKER_NATS: &[Key] = &[
     now(
@@ -147,17 +147,15 @@ pub(super) const FROM: &[Key] = &[
         "as the consumer has it",
         "NATS `stream`: waits before the server sends a message again: `[\"1s\", \"5s\"]`.",
     ),
-    now(
+    obsolete(
         "hold",
         Kind::Choice(&[has("progress"), soon("nak")]),
-        "`\"progress\"`",
-        "NATS `stream`: a message that waits for its destination is held, and the consumer hears that.",
+        "a waiting message is always kept with progress acknowledgements",
     ),
-    now(
+    obsolete(
         "max_hold",
         Kind::Duration(1000, YEAR),
-        "`\"10m\"`",
-        "NATS `stream`: for so long; then it goes back.",
+        "a waiting message is no longer returned to its source on a timer",
     ),
     now(
         "bucket",
@@ -192,17 +190,15 @@ pub(super) const TO: &[Key] = &[
         "`true`",
         "NATS `expect_stream`: give every message an id, by which the stream knows a repetition.",
     ),
-    now(
+    obsolete(
         "duplicate_window",
         Kind::Duration(1000, YEAR),
-        "`\"2m\"`",
-        "NATS `expect_stream`: for how long the stream does; a message of unknown end is not repeated later.",
+        "an unconfirmed message is now always resent, also after the stream's duplicate window",
     ),
-    now(
+    obsolete(
         "retry_beyond_window",
         Kind::Bool,
-        "`false`",
-        "NATS `expect_stream`: repeat it all the same.",
+        "an unconfirmed message is now always resent, also after the stream's duplicate window",
     ),
     now(
         "bucket",
@@ -232,6 +228,6 @@ pub(super) const TO: &[Key] = &[
         "allow_nats_headers",
         Kind::StrList,
         "`[]`",
-        "NATS: headers that a server obeys (`Nats-...`) and that weida peers may set.",
+        "NATS: headers that a server obeys (`Nats-...`) and that senders may set. With `Nats-Msg-Id`, a stream deduplicates by the sender's `message-id`.",
     ),
 ];

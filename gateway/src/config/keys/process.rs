@@ -171,23 +171,22 @@ pub(super) const LIMITS: &[Key] = &[
         "`\"256MiB\"`",
         "Bytes held for all MQTT clients together: copies in their queues, messages in front of full routes, packets being read. Beyond it queues are full (`queue_full`) and a client that adds to it is not read or, with a large packet half read, closed with 0x97.",
     ),
-    now(
+    super::obsolete(
         "max_meta_entries",
         Kind::Int(0, 32),
-        "`32`",
-        "Metadata entries that cross a route.",
+        "headers are limited by `max_meta_bytes` only",
     ),
     now(
         "max_meta_bytes",
-        Kind::Size(0, 8 * KIB),
-        "`\"8KiB\"`",
-        "The same in bytes.",
+        Kind::Size(0, 256 * KIB),
+        "`\"256KiB\"`",
+        "Largest total size of the user properties of a PUBLISH from a client of an MQTT listener.",
     ),
     now(
         "max_topic_bytes",
         Kind::Int(1, 256),
         "`256`",
-        "Longest weida topic that a foreign name may become.",
+        "Longest topic that a route sends to a weida peer. Below 256, longer topics are rejected even if the peer is a gateway.",
     ),
     now(
         "max_retained",

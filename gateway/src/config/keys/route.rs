@@ -1,7 +1,7 @@
 //! Keys of `[[route]]`.
 
 use super::amqp::{BIND_EXCHANGE, BIND_QUEUE, DECLARE_EXCHANGE, DECLARE_QUEUE};
-use super::{GIB, HOUR, KIB, Key, Kind, Word, YEAR, gone, has, joined, nats, now, soon};
+use super::{GIB, HOUR, KIB, Key, Kind, Word, YEAR, gone, has, joined, nats, now, obsolete, soon};
 
 pub(super) const ROUTE: &[Key] = &[
     now(
@@ -15,8 +15,8 @@ pub(super) const ROUTE: &[Key] = &[
     now(
         "delivery",
         Kind::Choice(&[has("at-least-once"), has("at-most-once")]),
-        "`\"at-least-once\"`",
-        "A route that can't give at-least-once must say at-most-once.",
+        "the strongest that both ends allow",
+        "Delivery guarantee; `check` prints it for each route. An explicit `at-least-once` that the ends cannot keep is an error.",
     ),
     now(
         "ack_on",
@@ -28,8 +28,8 @@ pub(super) const ROUTE: &[Key] = &[
             has("processed"),
             has("reply"),
         ]),
-        "`receipt` (at-least-once), `sent` (at-most-once)",
-        "Level at which the source is settled.",
+        "`accepted` toward a weida peer, otherwise `receipt`; `sent` if the destination does not acknowledge or the route sets `delivery = \"at-most-once\"`",
+        "Confirmation that the destination must give before the source is acknowledged.",
     ),
     now(
         "where",
@@ -47,8 +47,8 @@ pub(super) const ROUTE: &[Key] = &[
             has("drop-oldest"),
             has("spill"),
         ]),
-        "`\"block\"`",
-        "What happens to a message that finds the route full; `spill` writes it down and settles its source. A fan-out never blocks: what a slow weida subscriber misses is counted.",
+        "`\"block\"`; `\"drop-newest\"` from a NATS subject or a ZeroMQ `sub` socket",
+        "What happens to a message when the buffer is full. `spill` writes it to the spool and acknowledges it. From a queue or a stream, `reject` acts as `block`. Copies that a slow weida subscriber misses are counted.",
     ),
     now(
         "labels",
@@ -71,14 +71,14 @@ pub(super) const ROUTE: &[Key] = &[
     now(
         "timeout",
         Kind::Duration(1, YEAR),
-        "none (at-least-once), `\"10s\"` (others); ZeroMQ: `\"30s\"` for requests, none for the rest",
+        "`\"10s\"` for requests and with `delivery = \"at-most-once\"`, otherwise none; ZeroMQ: `\"30s\"` for requests, otherwise none",
         "Whole life of a message in the gateway.",
     ),
     now(
         "attempt_timeout",
         Kind::Duration(1, HOUR),
         "`\"2s\"`; `\"30s\"` for the confirmation of an AMQP broker",
-        "How long a destination that has a message may take to answer; then it is tried again. For a weida peer the time begins anew whenever it answers an earlier message.",
+        "Time limit for one attempt of an idempotent request; the default applies only toward a weida peer. One-way messages are never resent on a timer; after this time without a response, the route's status reports a silent destination.",
     ),
     now(
         "in_flight",
@@ -92,12 +92,7 @@ pub(super) const ROUTE: &[Key] = &[
         "",
         "Bounds of the route's queue.",
     ),
-    now(
-        "retry",
-        Kind::Table(RETRY),
-        "",
-        "Budget of tries beyond the first.",
-    ),
+    now("retry", Kind::Table(RETRY), "", "Backoff between retries."),
     now(
         "dead_letter",
         Kind::Table(DEAD_LETTER),
@@ -106,9 +101,15 @@ pub(super) const ROUTE: &[Key] = &[
     ),
     now(
         "on_unroutable",
-        Kind::Choice(&[has("dead"), has("hold")]),
-        "`\"dead\"`",
-        "What happens to a message whose path nobody serves at the destination: it is a dead letter, or tried again until somebody does.",
+        Kind::Choice(&[
+            has("retry"),
+            has("dead-letter"),
+            has("drop"),
+            has("hold"),
+            has("dead"),
+        ]),
+        "depends on the source",
+        "What happens to a message that has no subscriber, queue or endpoint at the destination. The default is `retry`. From a publish/subscribe source (MQTT, a NATS subject, ZeroMQ `sub`, weida `subscribe`, or a bound `exclusive` or `auto_delete` queue), such a message is instead counted as `filtered` toward subscribers, and dead-lettered on an at-least-once route to a named AMQP exchange. `hold` and `dead` are aliases of `retry` and `dead-letter`.",
     ),
     now(
         "idempotent",
@@ -125,8 +126,8 @@ pub(super) const ROUTE: &[Key] = &[
     now(
         "max_hops",
         Kind::Int(1, 16),
-        "`4`",
-        "Gateways a message may have passed.",
+        "`8`",
+        "Routes that a message may have passed before this one, in any gateway. A message that exceeds this is dead-lettered.",
     ),
     now(
         "allow_cycle",
@@ -138,13 +139,13 @@ pub(super) const ROUTE: &[Key] = &[
         "ordering",
         Kind::Choice(&[has("none"), has("per-key"), has("total")]),
         "`\"none\"`",
-        "Which messages wait for each other: those of one `key`, or each for the one before. A message that is tried again holds up only those behind it. A weida peer may read two transfers that it has in either order: `ack_on` of `accepted` rules that out.",
+        "Messages with the same `key` always keep their order if the destination preserves it. Where it does not, `per-key` sends one message per key at a time. `total` uses one key for all messages.",
     ),
     now(
         "key",
         Kind::Str,
-        "the name at the destination",
-        "Template of what is kept in order with `per-key`, from the name of the source: `{1}`, `{user}`, `{meta.NAME}`.",
+        "the topic at the source",
+        "Template of the ordering key: `{1}`, `{user}`, `{meta.NAME}`.",
     ),
     now(
         "names",
@@ -591,25 +592,12 @@ const BUFFER: &[Key] = &[
     ),
 ];
 
+const NO_BUDGET: &str = "an unavailable destination is retried for as long as it takes";
+
 const RETRY: &[Key] = &[
-    now(
-        "budget_ratio",
-        Kind::Float(0.0, 10.0),
-        "`0.2`",
-        "Share of the traffic that may be retries.",
-    ),
-    now(
-        "min_per_second",
-        Kind::Int(0, 100_000),
-        "`10`",
-        "Retries per second beside the share.",
-    ),
-    now(
-        "window",
-        Kind::Duration(1000, 60_000),
-        "`\"10s\"`",
-        "Time over which the share is counted.",
-    ),
+    obsolete("budget_ratio", Kind::Float(0.0, 10.0), NO_BUDGET),
+    obsolete("min_per_second", Kind::Int(0, 100_000), NO_BUDGET),
+    obsolete("window", Kind::Duration(1000, 60_000), NO_BUDGET),
     now(
         "backoff_min",
         Kind::Duration(1, HOUR),
@@ -628,14 +616,14 @@ const DEAD_LETTER: &[Key] = &[
     now(
         "to",
         Kind::Any,
-        "`\"store\"` (at-least-once), `\"discard\"` (at-most-once)",
+        "`\"store\"`; `\"discard\"` if the source does not wait for acknowledgements or the route sets `delivery = \"at-most-once\"`",
         "`store`: it is kept until `routes dead` replays or discards it; `discard`: the source is told, the loss is counted; `stop`: the route stands still, and the message stays at its source; `broker`: a NATS consumer delivers it no more, and its server reports that. A table as `to` of a route sends it there, over a route called `NAME.dead`: an MQTT property or header says the reason, the attempts and the route.",
     ),
     now(
         "max_attempts",
         Kind::Int(1, 1_000_000),
         "`16`",
-        "Tries of one message.",
+        "Lost connections in a row, with the message in flight, after which it is a poison message; the route usually identifies one after four. Waiting for a destination does not count.",
     ),
     now(
         "max_messages",
@@ -652,8 +640,8 @@ const DEAD_LETTER: &[Key] = &[
     now(
         "on_full",
         Kind::Choice(&[has("block"), has("drop-oldest")]),
-        "`\"block\"`",
-        "What happens to one more: the route waits until there is room, or the oldest one is removed.",
+        "depends on the source",
+        "What happens when the dead-letter queue is full: the route waits, or the oldest dead letter is removed. By default a queue, a stream or a weida push waits, a client of a listener has the message refused, and from an MQTT broker the oldest dead letters of the topic that uses the most space are evicted.",
     ),
     now(
         "asserted",

@@ -41,8 +41,6 @@ pub struct AmqpListen {
     pub handshake_timeout: Duration,
     /// Silence after which a client is given up. Default 30 s.
     pub idle_timeout: Duration,
-    /// How long a message may wait for its route. Default 10 min.
-    pub max_hold: Duration,
     /// Largest payload. Default `limits.max_message_bytes`.
     pub max_message_bytes: usize,
     /// Largest frame. Default 64 KiB.
@@ -74,13 +72,22 @@ pub struct QueueEnd {
     pub filter: Option<String>,
     /// Deliveries that may be unsettled. Default 128.
     pub prefetch: u16,
-    /// How long a delivery may wait for the route before it goes back. Default 10 min.
-    pub max_hold: Duration,
     /// Where reading a stream begins.
     pub stream_offset: Option<StreamOffset>,
 }
 
 impl QueueEnd {
+    /// Returns whether the route declares a queue that the broker deletes when the gateway
+    /// disconnects. Such a queue is a subscription to its exchange.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        let Topology::Declare(declared) = &*self.topology else {
+            return false;
+        };
+        let mut queues = declared.queues.iter();
+        !declared.bindings.is_empty() && queues.any(|queue| queue.exclusive || queue.auto_delete)
+    }
+
     /// Whether it is a queue that we declare with a dead letter exchange.
     #[must_use]
     pub fn has_dead_letters(&self) -> bool {
@@ -122,8 +129,6 @@ pub struct NodeEnd {
     pub credit: u16,
     /// Source: the broker settles after it heard the outcome. Default no.
     pub settles_second: bool,
-    /// Source: how long a message may wait for the route before it goes back. Default 10 min.
-    pub max_hold: Duration,
     /// Source: a body that is one text is taken as it reads. Default no.
     pub text_body: bool,
     /// Destination: messages ask to survive a power loss. Default yes.

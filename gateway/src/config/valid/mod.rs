@@ -43,7 +43,8 @@ pub use nats::{
 pub(crate) use route::NODES;
 pub use route::{
     BrokerEnd, Buffer, Condition, DEAD_SUFFIX, DeadLetter, DeadLetterBounds, DeadLetterTo, End,
-    ForeignEnd, MqttEnd, OnFull, Overflow, ReplyMode, Retry, RouteConfig, Transform, WeidaEnd,
+    ForeignEnd, Location, MqttEnd, OnFull, Overflow, ReplyMode, Retry, RouteConfig, Transform,
+    Unroutable, WeidaEnd,
 };
 pub use store::{Engine, StoreSettings, SyncMode};
 pub use telemetry::{Otlp, OtlpProtocol, Telemetry};
@@ -187,9 +188,7 @@ pub struct Limits {
     pub max_retained_bytes: usize,
     /// Bytes held for all MQTT clients together. Default 256 MiB.
     pub max_held_bytes: usize,
-    /// Entries of `meta`. Default and most 32.
-    pub max_meta_entries: usize,
-    /// Bytes of `meta`. Default and most 8 KiB.
+    /// Bytes of `meta`. Default and most 256 KiB.
     pub max_meta_bytes: usize,
     /// Bytes of the weida topic that a foreign name becomes. Default and most 256.
     pub max_topic_bytes: usize,
@@ -269,8 +268,7 @@ impl Default for Limits {
             max_retained: 10_000,
             max_retained_bytes: 64 * 1024 * 1024,
             max_held_bytes: 256 * 1024 * 1024,
-            max_meta_entries: 32,
-            max_meta_bytes: 8 * 1024,
+            max_meta_bytes: 256 * 1024,
             max_topic_bytes: 256,
             memory: None,
             clients: ClientLimits::default(),

@@ -4,43 +4,48 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_amqp::AMQP;
+use weida_bridge::engine::{DeadLetterTarget, RequestSettings, RouteSettings};
+pub use weida_bridge::engine::{Overflow, Unroutable};
 use weida_bridge::names::{Space, WEIDA};
-use weida_bridge::{AckOn, Direction, Level, MetaNames, Pattern, Route};
+use weida_bridge::{AckOn, DeliveryClass, Level, MetaNames, Pattern, Route};
 use weida_core::{EndpointAddr, EndpointPath, Filter};
 use weida_mqtt::MQTT;
-use weida_mqtt::codec::TopicName;
 pub use weida_mqtt::config::ReplyMode;
 use weida_nats::NATS;
 use weida_zmq::bridge::ZEROMQ;
 
 use super::{
-    AddressEnd, ExchangeEnd, Flow, NatsEnd, NodeEnd, NodeReply, QueueEnd, ReplyVia, ZmqEnd,
+    AddressEnd, ExchangeEnd, Flow, NatsEnd, NodeEnd, NodeReply, Ordering, QueueEnd, ReplyVia,
+    ZmqEnd,
 };
 
 /// One route with everything its service stack needs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteConfig {
-    /// What its adapter sees of it: id, direction, pattern, delivery, `ack_on`, topic, bounds. With two foreign ends: the adapter
-    /// of the source, which sees a route into weida.
+    /// The settings that the adapters of both ends receive.
     pub route: Route,
-    /// What the adapter of the destination sees of a route with two foreign ends: a route out of weida.
-    pub onward: Option<Route>,
+    /// The pattern of the weida end. Without one, the pattern that corresponds to the source.
+    pub pattern: Pattern,
+    /// Why the ends cannot keep at-least-once; `None` if they can.
+    pub delivery_limit: Option<&'static str>,
     /// Where its messages come from.
     pub from: End,
     /// Where they go.
     pub to: End,
-    /// Whose it is.
-    pub tenant: Option<Arc<str>>,
-    /// Whether the weida side spells names as nats-server does; it has one MQTT end then.
-    pub nats_names: bool,
+    /// Where the source reads, for loop detection.
+    pub source_location: Location,
+    /// Where the destination is, for loop detection.
+    pub sink_location: Location,
     /// All must hold, else the message is `filtered`.
     pub conditions: Vec<Condition>,
     /// Changes of metadata.
     pub transform: Transform,
     /// What happens to a message that finds the stack full. Default block.
     pub overflow: Overflow,
-    /// Bound of one try. Default 2 s.
+    /// How long the destination may be silent before the status says so. Default 2 s.
     pub attempt_timeout: Duration,
+    /// Whether `attempt_timeout` also ends one attempt of an idempotent request.
+    pub limits_request_attempts: bool,
     /// Messages at the destination at once. Default 256.
     pub in_flight: usize,
     /// The queue in front of it.
@@ -51,15 +56,17 @@ pub struct RouteConfig {
     pub max_pending_replies: usize,
     /// Whether a request may be tried again. Default false.
     pub idempotent: bool,
-    /// Gateways a message may have passed. Default 4, at most 16.
+    /// Routes that a message may have passed before this one. Default 8, at most 16.
     pub max_hops: u8,
     /// What ends a message that can't be delivered.
     pub dead_letter: DeadLetter,
-    /// Whether messages wait for a path or name that the destination doesn't have. Default no.
-    pub hold_unroutable: bool,
+    /// What happens to a message that has no subscriber at the destination.
+    pub on_unroutable: Unroutable,
+    /// Whether the file sets `on_unroutable`.
+    pub sets_on_unroutable: bool,
     /// In which order, how fast and how often its messages go.
     pub flow: Flow,
-    /// Longest weida topic that a foreign name may become, in bytes: `limits.max_topic_bytes`.
+    /// Longest topic toward a weida peer, in bytes: `limits.max_topic_bytes`.
     pub max_topic_bytes: usize,
 }
 
@@ -76,14 +83,107 @@ impl RouteConfig {
         self.overflow == Overflow::Spill && by_us
     }
 
-    /// The route as the adapter of its destination is told: what our own store says is not asked of anybody there.
+    /// Returns the route for the destination's adapter.
+    ///
+    /// If the spool provides `ack_on`, the destination is asked for its best level instead,
+    /// because its confirmation deletes the message from the spool.
     #[must_use]
-    pub fn told_outward(&self) -> Route {
-        let mut route = self.outward().clone();
+    pub fn sink_route(&self) -> Route {
+        let mut route = self.route.clone();
         if self.is_settled_by_store() {
-            route.ack_on = AckOn::Receipt;
+            route.ack_on = match self
+                .to
+                .foreign()
+                .map_or(Level::Accepted, |end| end.gives().0)
+            {
+                Level::Sent | Level::Receipt => AckOn::Receipt,
+                Level::Accepted => AckOn::Accepted,
+                Level::Stored | Level::Processed => AckOn::Stored,
+            };
         }
         route
+    }
+
+    /// Returns the engine's settings, except those that depend on the store and on other routes.
+    #[must_use]
+    pub fn settings(&self) -> RouteSettings {
+        let route = &self.route;
+        let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
+        let idempotent = self.idempotent && !at_most_once;
+        let request_timeout = route.timeout.filter(|_| route.is_request);
+        RouteSettings {
+            requests: request_timeout.map(|timeout| RequestSettings {
+                timeout,
+                idempotent,
+                attempt_timeout: (idempotent && self.limits_request_attempts)
+                    .then_some(self.attempt_timeout),
+            }),
+            at_most_once,
+            buffer_messages: self.buffer.messages,
+            buffer_bytes: self.buffer.bytes,
+            max_in_flight: match route.is_request {
+                true => self.in_flight.min(self.max_pending_replies),
+                false => self.in_flight,
+            },
+            overflow: match (self.overflow, self.from.foreign()) {
+                // The broker would discard a rejected message, so it stays in its queue instead.
+                (Overflow::Reject, Some(from))
+                    if from.takes_dead_letters() && !route.is_request =>
+                {
+                    Overflow::Block
+                }
+                (overflow, _) => overflow,
+            },
+            store_first: self.is_settled_by_store(),
+            ordering: self.flow.ordering,
+            timeout: route.timeout.filter(|_| !route.is_request),
+            silent_after: self.attempt_timeout,
+            backoff: (self.retry.backoff_min, self.retry.backoff_max),
+            on_unroutable: self.on_unroutable,
+            dead_letter: match self.dead_letter.to {
+                DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
+                DeadLetterTo::Stop => DeadLetterTarget::Stop,
+                DeadLetterTo::Broker => DeadLetterTarget::Source,
+                DeadLetterTo::Discard => DeadLetterTarget::Discard,
+            },
+            refuse_when_dead_letters_full: self.dead_letter.bounds.on_full == OnFull::Refuse,
+            max_attempts: self.dead_letter.max_attempts,
+            rate: self.flow.rate,
+            breaker: self.flow.breaker,
+            dedup: self.flow.dedup.clone(),
+            streaming: self.streaming(),
+            ..RouteSettings::default()
+        }
+    }
+
+    /// Returns the size above which bodies are streamed and how many at once, unless an end or a
+    /// setting needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.
+    fn streaming(&self) -> Option<(usize, usize)> {
+        /// An unread body occupies one of the sixteen stream windows of its weida connection.
+        const MAX_BODIES: usize = 8;
+
+        let ((End::Foreign(ForeignEnd::Address(end)), End::Weida(_))
+        | (End::Weida(_), End::Foreign(ForeignEnd::Address(end)))) = (&self.from, &self.to)
+        else {
+            return None;
+        };
+        let stores = self.overflow == Overflow::Spill
+            || !matches!(
+                self.dead_letter.to,
+                DeadLetterTo::Store | DeadLetterTo::Discard
+            );
+        // Other messages would wait for the slow sender of a body.
+        let flow = &self.flow;
+        let serializes =
+            flow.ordering != Ordering::None || flow.dedup.is_some() || flow.breaker.is_some();
+        let mut conditions = self.conditions.iter();
+        let measures = conditions.any(|it| matches!(it, Condition::MaxPayloadBytes(_)));
+        let above = end.stream_above?;
+        let streams = matches!(self.pattern, Pattern::Push | Pattern::Pull)
+            && above < self.route.max_message_bytes
+            && !(stores || serializes || measures);
+        // Half of the window stays free for whole messages.
+        streams.then_some((above, MAX_BODIES.min(self.in_flight / 2)))
     }
 
     /// The weida end, whichever it is; none of a route with two foreign ends.
@@ -95,28 +195,13 @@ impl RouteConfig {
         }
     }
 
-    /// The route as the adapter of its destination sees it.
-    #[must_use]
-    pub fn outward(&self) -> &Route {
-        self.onward.as_ref().unwrap_or(&self.route)
-    }
-
-    /// What the wildcards of the destination's template refer to: the filter of the source in weida's spelling.
-    #[must_use]
-    pub fn source_filter(&self) -> String {
-        match &self.from {
-            End::Weida(WeidaEnd::Dial { filter, .. }) => filter.as_str().to_owned(),
-            End::Weida(WeidaEnd::Bind { .. }) => "#".to_owned(),
-            End::Foreign(end) => end.weida_filter(),
-        }
-    }
-
     /// The word for its direction in pages and logs.
     #[must_use]
     pub const fn direction(&self) -> &'static str {
-        match self.onward {
-            Some(_) => "across",
-            None => self.route.direction.as_str(),
+        match (&self.from, &self.to) {
+            (End::Weida(_), _) => "egress",
+            (_, End::Weida(_)) => "ingress",
+            (End::Foreign(_), End::Foreign(_)) => "across",
         }
     }
 
@@ -128,6 +213,29 @@ impl RouteConfig {
             Overflow::Spill => bytes.saturating_mul(2),
             _ => bytes,
         }
+    }
+}
+
+/// A place where one route can read what another route wrote.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Location {
+    /// The clients of an MQTT listener group.
+    Group(String),
+    /// A broker.
+    Broker(String),
+    /// The peers of a ZeroMQ socket.
+    Socket(String),
+    /// A weida path bound on this gateway.
+    Path(String),
+    /// A place that no other route of this gateway is known to use.
+    Elsewhere,
+}
+
+impl Location {
+    /// Returns whether both are the same known place.
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        *self != Self::Elsewhere && self == other
     }
 }
 
@@ -233,16 +341,6 @@ impl ForeignEnd {
             Self::Queue(end) => end.filter.as_deref(),
             Self::Zmq(_) | Self::Exchange(_) | Self::Address(_) | Self::Node(_) => None,
         }
-    }
-
-    /// The filter of a source in weida's spelling; all of it where the adapter selects by other means than a filter.
-    #[must_use]
-    pub fn weida_filter(&self) -> String {
-        let filter = self.filter().map(|it| self.space().filter_to(&WEIDA, it));
-        // One that weida cannot spell selects too much at worst: a template asks its wildcards only.
-        filter
-            .and_then(Result::ok)
-            .unwrap_or_else(|| "#".to_owned())
     }
 
     /// The side of weida that this end would meet there, as the source or as the destination of a route; none for a protocol whose
@@ -484,25 +582,6 @@ impl ForeignEnd {
         }
     }
 
-    /// Whether a single try has no end of its own: the adapter sees to it, or waiting is what the protocol asks for.
-    #[must_use]
-    pub const fn is_patient(&self, direction: Direction) -> bool {
-        match self {
-            Self::Mqtt(_) | Self::Letters(_) => false,
-            // It answers for each message itself, within a bound of its own where nothing is sent again after an outage.
-            Self::Broker(_)
-            | Self::Nats(_)
-            | Self::Queue(_)
-            | Self::Exchange(_)
-            | Self::Address(_)
-            | Self::Node(_) => {
-                matches!(direction, Direction::Egress)
-            }
-            // Whoever is full makes the other side wait, and nobody may lose anything by that. [zmq 17.4]
-            Self::Zmq(_) => true,
-        }
-    }
-
     /// Whether the adapter says what of a weida publisher is wanted there.
     #[must_use]
     pub const fn asks_for_topics(&self) -> bool {
@@ -516,21 +595,6 @@ impl ForeignEnd {
             | Self::Address(_)
             | Self::Node(_) => false,
             Self::Zmq(end) => end.pattern.has_topics(),
-        }
-    }
-
-    /// Whether clients there can be sent that name: many MQTT clients close over a control character. [mqtt 6.4]
-    #[must_use]
-    pub fn can_be_told(&self, name: &str) -> bool {
-        match self {
-            Self::Mqtt(_) | Self::Broker(_) => TopicName::for_others(name).is_ok(),
-            Self::Zmq(_)
-            | Self::Letters(_)
-            | Self::Nats(_)
-            | Self::Queue(_)
-            | Self::Exchange(_)
-            | Self::Address(_)
-            | Self::Node(_) => true,
         }
     }
 
@@ -608,21 +672,6 @@ pub struct Transform {
     pub drop_meta: MetaNames,
 }
 
-/// What happens to a message that finds the route full. `[gateway.md 9, layer 4]`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Overflow {
-    /// The source isn't read until there is room.
-    Block,
-    /// The source is told no.
-    Reject,
-    /// The new message is dropped and counted.
-    DropNewest,
-    /// The oldest queued message is dropped and counted.
-    DropOldest,
-    /// What has to wait goes to the disk, and its source is settled then.
-    Spill,
-}
-
 /// `buffer`: bounds of the route's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Buffer {
@@ -632,15 +681,9 @@ pub struct Buffer {
     pub bytes: usize,
 }
 
-/// `retry`: the budget of tries beyond the first.
-#[derive(Debug, Clone, Copy, PartialEq)]
+/// `retry`: the backoff between retries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retry {
-    /// Share of the traffic that may be retries. Default 0.2.
-    pub budget_ratio: f32,
-    /// Retries per second allowed beside the share. Default 10.
-    pub min_per_second: u32,
-    /// Over which time the share is counted. Default 10 s.
-    pub window: Duration,
     /// First wait. Default 50 ms.
     pub backoff_min: Duration,
     /// Longest wait. Default 5 s.
@@ -652,7 +695,7 @@ pub struct Retry {
 pub struct DeadLetter {
     /// Where it goes.
     pub to: DeadLetterTo,
-    /// Tries of one message. Default 16.
+    /// Lost connections in a row that make a message a poison message. Default 16.
     pub max_attempts: u32,
     /// How much is kept.
     pub bounds: DeadLetterBounds,
@@ -674,8 +717,12 @@ pub struct DeadLetterBounds {
 pub enum OnFull {
     /// Its route waits until an operator made room.
     Block,
+    /// The message is refused to its sender, and the route continues.
+    Refuse,
     /// The oldest one is removed and counted.
     DropOldest,
+    /// The oldest dead letters of the topic that uses the most space are removed and counted.
+    EvictLargestTopic,
 }
 
 /// Where a message ends that can't be delivered.
@@ -705,9 +752,6 @@ impl Default for Buffer {
 impl Default for Retry {
     fn default() -> Self {
         Self {
-            budget_ratio: 0.2,
-            min_per_second: 10,
-            window: Duration::from_secs(10),
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(5),
         }

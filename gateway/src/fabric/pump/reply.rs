@@ -1,189 +1,165 @@
-//! Requests of weida peers, and what they hear of them.
+//! Passes the requests of weida peers to a route, and sends its replies back.
 
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tower_service::Service;
 use tracing::debug;
 use weida::{Acknowledgement, ErrorCode, IncomingRequest, Replier, TransferMeta};
 use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{FabricError, Level, NoAnswer, Outcome, Refusal, RouteService};
+use weida_bridge::{AckTag, Level, NoAnswer, Outcome, Refusal, SourceHandle};
 
-use super::super::extension::Stamp;
-use super::super::inbound::{collect, judge};
+use super::super::extension::{Encoded, encode_reply};
+use super::super::inbound::{self, PayloadReader, Received};
+use super::super::outbound::write_payload;
 use super::super::turns::{Sender, Turn, Turns};
-use super::{Place, begin};
+use super::has_room;
 use crate::grants::WeidaGrants;
 use crate::route::RouteHandle;
 
-/// Answers what weida peers request at one path of one listener.
+/// How long a requester may take to read its reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves the requests at one path of one listener.
 pub(in crate::fabric) struct ReplyPump {
     pub(in crate::fabric) route: Arc<RouteHandle>,
     pub(in crate::fabric) replier: Arc<Replier>,
-    /// Largest payload taken here.
+    /// The largest payload.
     pub(in crate::fabric) max_bytes: usize,
     pub(in crate::fabric) grants: WeidaGrants,
-    pub(in crate::fabric) stack: RouteService,
+    pub(in crate::fabric) source: SourceHandle,
 }
 
 impl ReplyPump {
-    pub(in crate::fabric) async fn run(self, stop: CancellationToken) {
-        let mut tasks = JoinSet::new();
-        let config = self.route.config();
+    /// Accepts requests until `stop` is cancelled, then answers those that it has accepted.
+    pub(in crate::fabric) async fn run(mut self, stop: CancellationToken) {
+        let route = Arc::clone(&self.route);
+        let config = route.config();
         let max_pending = config.in_flight.min(config.max_pending_replies).max(1);
-        let stamp = Arc::new(Stamp::default());
-        let mut turns = Turns::new(max_pending);
-        let mut place = Place::new(&self.stack);
-        let over = turns.over();
+        let mut unread = Turns::<Sender, IncomingRequest>::new(max_pending);
+        let mut reader = PayloadReader::default();
+        let mut pending = Pending::default();
+        let mut answers = FuturesUnordered::new();
+        let mut acks = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopped = false;
         loop {
-            while tasks.try_join_next().is_some() {}
-            let (begins, reads) = (turns.has_next(), !turns.is_full());
-            let next = async {
-                place.ready().await?;
-                if begins {
-                    return Ok(None);
+            while pending.requests.len() + answers.len() < max_pending
+                && has_room(&self.source)
+                && !reader.is_full()
+                && let Some((turn, mut request)) = unread.next()
+            {
+                let (body, now) = (request.take_body(), Instant::now());
+                let read = reader.start(body, None, self.max_bytes, now, (turn, request));
+                if let Some(received) = read {
+                    self.push(received, &mut pending).await;
                 }
-                self.replier.accept().await.map(Some).map_err(drop)
-            };
+            }
+            let is_idle = unread.is_empty() && reader.is_empty() && pending.requests.is_empty();
+            if is_stopped && is_idle && answers.is_empty() {
+                return;
+            }
             tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
-                Some(_) = tasks.join_next(), if !tasks.is_empty() => continue,
-                // A request was read and waits for its answer: the next one of its peer may be read.
-                () = over.notified(), if !begins => continue,
-                next = next, if tasks.len() < max_pending && (begins || reads) => match next {
-                    Ok(Some(request)) => {
-                        if let Some(refused) = self.line_up(&mut turns, request) {
-                            begin(&mut tasks, refused.refuse(ErrorCode::Rejected));
-                        }
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                Some(()) = answers.next() => {}
+                () = self.source.acks(&mut acks) => {
+                    for ack in acks.drain(..) {
+                        let request = pending.requests.remove(&ack.tag);
+                        answers.extend(request.map(|request| answer(&route, request, ack.outcome)));
                     }
-                    Ok(None) => {}
-                    Err(()) => break,
-                },
-            }
-            self.begin_next(&mut turns, &mut place, &mut tasks, &stamp);
-        }
-        loop {
-            if turns.has_next() && place.ready().await.is_ok() {
-                self.begin_next(&mut turns, &mut place, &mut tasks, &stamp);
-            } else if tasks.join_next().await.is_none() {
-                break;
+                }
+                Some(received) = reader.next() => self.push(received, &mut pending).await,
+                request = self.replier.accept(), if !is_stopped && !unread.is_full() => {
+                    match request {
+                        Ok(request) => self.accept(request, &mut unread).await,
+                        Err(_closed) => is_stopped = true,
+                    }
+                    tokio::task::coop::consume_budget().await;
+                }
             }
         }
     }
 
-    /// Answers the request whose turn it is, if there is one.
-    fn begin_next(
+    /// Queues a request for reading, unless its sender has no grant or has opened too many.
+    async fn accept(
         &self,
-        turns: &mut Turns<Sender, IncomingRequest>,
-        place: &mut Place<'_>,
-        tasks: &mut JoinSet<()>,
-        stamp: &Arc<Stamp>,
-    ) {
-        let Some((turn, request)) = turns.next() else {
-            return;
-        };
-        let (route, grants) = (Arc::clone(&self.route), self.grants.clone());
-        let (stamp, max_bytes, place) = (Arc::clone(stamp), self.max_bytes, place.take());
-        begin(tasks, async move {
-            answer(&route, &grants, request, max_bytes, (place, turn), &stamp).await;
-        });
-    }
-
-    /// Lets a request wait for its turn; it comes back when its peer may not ask here or has begun too many.
-    fn line_up(
-        &self,
-        turns: &mut Turns<Sender, IncomingRequest>,
         mut request: IncomingRequest,
-    ) -> Option<IncomingRequest> {
-        let stats = &self.route.parts().stats;
-        if !self.grants.may_publish(request.body(), self.replier.path()) {
-            stats.refused(RefusedCause::NotAuthorized);
-            return Some(request);
-        }
-        let from = Sender::new(request.meta().peer, request.connection());
-        let refused = turns.arrive(from, request).err()?;
-        stats.refused(RefusedCause::Limit);
-        Some(refused)
+        unread: &mut Turns<Sender, IncomingRequest>,
+    ) {
+        let (cause, request) = if self.grants.may_publish(request.body(), self.replier.path()) {
+            let sender = Sender::new(request.meta().peer, request.connection());
+            let Err(request) = unread.arrive(sender, request) else {
+                return;
+            };
+            (RefusedCause::Limit, request)
+        } else {
+            (RefusedCause::NotAuthorized, request)
+        };
+        self.route.stats().refused(cause);
+        request.refuse(ErrorCode::Rejected).await;
     }
-}
 
-/// Carries one request to the foreign side and its answer back.
-async fn answer(
-    route: &RouteHandle,
-    grants: &WeidaGrants,
-    mut request: IncomingRequest,
-    max_bytes: usize,
-    (mut place, turn): (RouteService, Turn),
-    stamp: &Stamp,
-) {
-    let received_at = Instant::now();
-    let taken = match judge(route, request.meta(), received_at, max_bytes) {
-        Ok(described) => collect(route, described, request.body(), received_at, max_bytes).await,
-        Err(refused) => Err(refused),
-    };
-    let envelope = match taken {
-        Ok(envelope) => envelope,
-        Err(refused) => {
-            refused.tell(route, grants, request.body());
+    async fn push(&mut self, received: Received<(Turn, IncomingRequest)>, pending: &mut Pending) {
+        let ((_turn, request), decoded) = (received.context, received.decoded);
+        if let Some(error) = received.error {
+            error.record(&self.route, &self.grants, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;
         }
-    };
-    // It is here: what it waits for now is no fault of its peer.
-    drop(turn);
-    let outcome = place.call(envelope).await;
-    let mut gone = pin!(request.canceled());
-    match verdict(outcome) {
-        Ok((meta, payload)) => {
-            let sent = async {
-                let mut transfer = request.reply(meta(stamp)).await?;
-                transfer.write_chunk(payload).await?;
-                transfer.finish()?;
-                Ok::<(), weida::Error>(())
-            };
-            tokio::select! {
-                biased;
-                sent = sent => if let Err(error) = sent {
-                    debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
-                },
-                () = &mut gone => {}
-            }
-        }
-        Err(code) => request.refuse(code).await,
+        inbound::count(&self.route, &decoded.envelope, decoded.reserved_names);
+        pending.last_tag += 1;
+        pending.requests.insert(pending.last_tag, request);
+        self.source.push(Some(pending.last_tag), decoded.envelope);
     }
 }
 
-type ReplyMeta = Box<dyn FnOnce(&Stamp) -> TransferMeta + Send>;
+/// The requests that are in the route.
+#[derive(Default)]
+struct Pending {
+    requests: HashMap<AckTag, IncomingRequest>,
+    last_tag: AckTag,
+}
 
-/// What the requester is told (`reconciled.md` 3, column "weida reply").
-fn verdict(outcome: Result<Outcome, FabricError>) -> Result<(ReplyMeta, bytes::Bytes), ErrorCode> {
-    let failed = match outcome {
-        Ok(Outcome::Reply(reply)) => {
-            let reply = *reply;
-            let payload = reply.payload.clone();
-            return Ok((Box::new(move |stamp| stamp.reply(&reply)), payload));
-        }
-        other => other,
+async fn answer(route: &RouteHandle, request: IncomingRequest, outcome: Outcome) {
+    let (Encoded { meta, prefix }, payload) = match reply(outcome) {
+        Ok(reply) => reply,
+        Err(code) => return request.refuse(code).await,
     };
-    if let Some(level) = failed.as_ref().ok().and_then(Outcome::reached) {
-        let empty: ReplyMeta =
-            Box::new(move |_| TransferMeta::default().with_achieved(achieved(level)));
-        return Ok((empty, bytes::Bytes::new()));
+    let send = async {
+        let mut transfer = request.reply(meta).await?;
+        write_payload(&mut transfer, prefix, payload).await?;
+        transfer.finish().map(drop)
+    };
+    let sent = timeout(REPLY_TIMEOUT, send).await;
+    if let Err(error) = sent.unwrap_or(Err(weida::Error::Expired)) {
+        debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
     }
-    Err(match NoAnswer::of(&failed) {
-        // weida has a code of its own for it.
-        _ if matches!(failed, Ok(Outcome::Refused(Refusal::Unsupported))) => ErrorCode::Unsupported,
+}
+
+/// Returns the reply for an outcome. A one-way destination yields an empty reply with its level.
+fn reply(outcome: Outcome) -> Result<(Encoded, Bytes), ErrorCode> {
+    if let Outcome::Reply(reply) = outcome {
+        return Ok((encode_reply(&reply), reply.payload));
+    }
+    if let Some(level) = outcome.reached() {
+        let meta = TransferMeta::default().with_achieved(achieved(level));
+        return Ok((Encoded { meta, prefix: None }, Bytes::new()));
+    }
+    Err(match NoAnswer::of(&outcome) {
+        _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
         NoAnswer::UnknownEndpoint => ErrorCode::UnknownEndpoint,
         NoAnswer::Rejected | NoAnswer::TooLarge => ErrorCode::Rejected,
         NoAnswer::NoReply | NoAnswer::Indeterminate => ErrorCode::NoReply,
     })
 }
 
-/// A level of ours as a reply's `achieved`.
-fn achieved(level: Level) -> Acknowledgement {
+const fn achieved(level: Level) -> Acknowledgement {
     match level {
         Level::Sent | Level::Receipt => Acknowledgement::TransportReceipt,
         Level::Accepted => Acknowledgement::Accepted,
@@ -194,67 +170,31 @@ fn achieved(level: Level) -> Acknowledgement {
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::DropCause;
+
     use super::*;
-    use weida_bridge::{DropCause, FabricErrorKind, Reply};
 
-    fn code(outcome: Outcome) -> Option<ErrorCode> {
-        verdict(Ok(outcome)).err()
-    }
-
-    /// Each row of the table says one word outward.
     #[test]
-    fn reconciled_3_the_requester_hears_the_row_of_the_table() {
-        assert_eq!(code(Outcome::Reply(Box::default())), None);
-        assert_eq!(code(Outcome::Receipt), None);
-        assert_eq!(
-            code(Outcome::Dropped(DropCause::NoSubscriber)),
-            Some(ErrorCode::UnknownEndpoint)
-        );
-        assert_eq!(
-            code(Outcome::Refused(Refusal::Unsupported)),
-            Some(ErrorCode::Unsupported)
-        );
-        assert_eq!(
-            code(Outcome::Refused(Refusal::Rejected)),
-            Some(ErrorCode::Rejected)
-        );
-        assert_eq!(
-            code(Outcome::Refused(Refusal::QueueFull)),
-            Some(ErrorCode::Rejected)
-        );
-        assert_eq!(
-            code(Outcome::Refused(Refusal::NotAuthorized)),
-            Some(ErrorCode::Rejected)
-        );
-        assert_eq!(
-            code(Outcome::Dropped(DropCause::QueueFull)),
-            Some(ErrorCode::Rejected)
-        );
-        assert_eq!(code(Outcome::Indeterminate), Some(ErrorCode::NoReply));
-        assert_eq!(code(Outcome::Expired), Some(ErrorCode::NoReply));
-        assert_eq!(
-            code(Outcome::Dropped(DropCause::Expired)),
-            Some(ErrorCode::NoReply)
-        );
-        let away = verdict(Err(FabricErrorKind::Away.into())).err();
-        assert_eq!(away, Some(ErrorCode::NoReply));
-    }
-
-    /// A one-way answer names the level that was reached and nothing more. [weida BR-6]
-    #[test]
-    fn r6_a_one_way_answer_carries_the_level_reached() {
-        let (meta, payload) = verdict(Ok(Outcome::Stored)).ok().unwrap();
-        assert_eq!(
-            meta(&Stamp::default()).achieved,
-            Some(Acknowledgement::Stored)
-        );
-        assert!(payload.is_empty());
-        let reply = Reply {
-            payload: bytes::Bytes::from_static(b"x"),
-            ..Reply::default()
-        };
-        let (meta, payload) = verdict(Ok(Outcome::Reply(Box::new(reply)))).ok().unwrap();
-        assert_eq!(meta(&Stamp::default()).achieved, None);
-        assert_eq!(payload, "x");
+    fn failed_request_gets_the_matching_error_code() {
+        for (outcome, code) in [
+            (
+                Outcome::Dropped(DropCause::NoSubscriber),
+                ErrorCode::UnknownEndpoint,
+            ),
+            (
+                Outcome::Refused(Refusal::Unsupported),
+                ErrorCode::Unsupported,
+            ),
+            (
+                Outcome::Refused(Refusal::NotAuthorized),
+                ErrorCode::Rejected,
+            ),
+            (Outcome::Dropped(DropCause::QueueFull), ErrorCode::Rejected),
+            (Outcome::Indeterminate, ErrorCode::NoReply),
+            (Outcome::Expired, ErrorCode::NoReply),
+            (Outcome::Unavailable, ErrorCode::NoReply),
+        ] {
+            assert_eq!(reply(outcome).err(), Some(code));
+        }
     }
 }

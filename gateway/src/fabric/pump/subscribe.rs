@@ -1,111 +1,143 @@
 //! Routes that subscribe at a remote weida publisher.
 
 use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use futures_util::future::join_all;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tower_service::Service;
 use tracing::warn;
 use weida::{IncomingTransfer, Subscriber};
-use weida_bridge::{Backoff, DropCause, Envelope, RouteService};
+use weida_bridge::{Backoff, SourceHandle};
 use weida_core::Filter;
 
-use super::super::extension::describe;
-use super::super::inbound::{Refused, admit, collect, note_spelling};
-use super::{MAX_COLLECTING, begin};
+use super::super::dial::Link;
+use super::super::extension;
+use super::super::inbound::{self, PayloadReader, Received};
+use super::{BATCH, has_room};
 use crate::route::RouteHandle;
 
-/// Copies that wait in front of one full route while others are fed from the same publisher.
+/// The most copies that wait for a full route while other routes read from the same publisher.
 const MAX_WAITING: usize = 16;
 
-/// One route fed by a shared subscriber.
+/// One route that a shared subscriber feeds.
 pub(in crate::fabric) struct Feed {
     pub(in crate::fabric) route: Arc<RouteHandle>,
     pub(in crate::fabric) filter: Filter,
-    pub(in crate::fabric) stack: RouteService,
-    /// Places for copies that wait until the route has room.
-    waiting: Semaphore,
+    /// Each pump forks it.
+    source: SourceHandle,
 }
 
 impl Feed {
-    pub(in crate::fabric) fn new(
+    pub(in crate::fabric) const fn new(
         route: Arc<RouteHandle>,
         filter: Filter,
-        stack: RouteService,
+        source: SourceHandle,
     ) -> Self {
         Self {
             route,
             filter,
-            stack,
-            waiting: Semaphore::new(MAX_WAITING),
+            source,
         }
     }
 }
 
 /// Reads the copies of one remote publisher for every route that subscribes there.
 ///
-/// Routes with one address share the subscriber: a path of one connection belongs to one of them [weida PS-6]. Their filters
-/// are united and matched again here (`gateway.md` 8.1).
+/// The routes share a subscriber, which holds all their filters, so each copy is matched again
+/// here. A single route that is full stops the reading. One of several loses its copies instead.
 pub(in crate::fabric) struct SubscribePump {
     pub(in crate::fabric) subscriber: Arc<Subscriber>,
     pub(in crate::fabric) feeds: Vec<Arc<Feed>>,
+    pub(in crate::fabric) link: Link,
 }
 
 impl SubscribePump {
+    /// Accepts copies until `stop` is cancelled, then finishes those that it is reading.
     pub(in crate::fabric) async fn run(self, stop: CancellationToken) {
-        let mut tasks = JoinSet::new();
-        let feeds: Arc<[Arc<Feed>]> = self.feeds.into();
-        // A single route is asked for a place before anything is read for it.
-        let alone = (feeds.len() == 1).then(|| feeds[0].stack.clone());
-        let collecting = Arc::new(Semaphore::new(MAX_COLLECTING));
+        let mut sources: Vec<_> = self.feeds.iter().map(|feed| feed.source.fork()).collect();
+        // Each route rejects what exceeds its own limit.
+        let limits = self.feeds.iter().map(|feed| feed.route.max_message_bytes());
+        let max_bytes = limits.max().unwrap_or(0);
+        let hasher = RandomState::new();
+        let mut reader = PayloadReader::default();
+        let mut link_states = self.link.subscribe();
         let mut backoff = Backoff::default();
         let mut stopped = pin!(stop.cancelled());
-        // The place of the last copy, unless that one had to wait with it.
-        let mut used: Option<RouteService> = None;
-        loop {
-            let mut place = used.take().or_else(|| alone.clone());
-            while tasks.try_join_next().is_some() {}
-            let next = async {
-                let collects = Arc::clone(&collecting)
-                    .acquire_owned()
-                    .await
-                    .map_err(drop)?;
-                if let Some(place) = &mut place {
-                    place.ready().await.map_err(drop)?;
-                }
-                let copy = next_copy(&self.subscriber, &mut backoff).await;
-                Ok(copy.map(|copy| (copy, collects)))
-            };
-            let (mut transfer, collects) = tokio::select! {
+        let mut is_stopped = false;
+        let is_shared = sources.len() > 1;
+        let may_read = |reader: &PayloadReader<()>, sources: &[SourceHandle]| {
+            !reader.is_full() && (is_shared || sources.iter().all(has_room))
+        };
+        while !is_stopped || !reader.is_empty() {
+            let accepts = !is_stopped && may_read(&reader, &sources);
+            tokio::select! {
                 biased;
-                () = &mut stopped => break,
-                next = next => match next {
-                    Ok(Some(copy)) => copy,
-                    // The publisher's side failed; the address is dialled anew.
-                    Ok(None) => continue,
-                    // The route is closed.
-                    Err(()) => break,
-                },
-            };
-            let feeds = Arc::clone(&feeds);
-            let work = async move {
-                fan_in(&feeds, &mut transfer, collects, place.as_mut()).await;
-                place
-            };
-            used = begin(&mut tasks, work).flatten();
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                () = admit(&mut sources) => {}
+                Ok(()) = link_states.changed(), if !is_stopped => {
+                    let state = link_states.borrow_and_update().clone();
+                    sources.iter().for_each(|source| source.set_state(state.clone()));
+                }
+                Some(received) = reader.next() => self.push(&mut sources, &received),
+                first = next_copy(&self.subscriber, &mut backoff), if accepts => {
+                    let Some(first) = first else { continue };
+                    let queued = || self.subscriber.recv().now_or_never()?.ok();
+                    let now = Instant::now();
+                    for copy in std::iter::once(first).chain(std::iter::from_fn(queued)).take(BATCH) {
+                        let key = extension::ordering_key(copy.meta());
+                        let key = key.unwrap_or_else(|| hasher.hash_one(&copy.meta().topic));
+                        if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
+                            self.push(&mut sources, &received);
+                        }
+                        if !may_read(&reader, &sources) {
+                            break;
+                        }
+                    }
+                    tokio::task::yield_now().await;
+                }
+            }
         }
-        while tasks.join_next().await.is_some() {}
+    }
+
+    /// Hands a copy to every route whose filter matches it.
+    fn push(&self, sources: &mut [SourceHandle], received: &Received<()>) {
+        let envelope = &received.decoded.envelope;
+        for (feed, source) in self.feeds.iter().zip(sources) {
+            if !feed.filter.matches(envelope.topic.as_str()) {
+                continue;
+            }
+            inbound::count(&feed.route, envelope, received.decoded.reserved_names);
+            match received.error {
+                None => source.push(None, envelope.clone()),
+                Some(error) => source.reject(None, envelope.clone(), error.cause(), error.reason()),
+            }
+        }
     }
 }
 
-/// The next copy. `None` after a wait when there is none to come for now: no fault of a publisher ends the pump, which
-/// lives until it is stopped (`gateway.md` rule 7).
+/// Hands the backlogs to their routes, and waits until one has shrunk.
+async fn admit(sources: &mut [SourceHandle]) {
+    let is_shared = sources.len() > 1;
+    poll_fn(|cx| {
+        let mut progress = Poll::Pending;
+        for source in sources.iter_mut().filter(|source| source.backlog() > 0) {
+            if source.poll_acks(cx, &mut Vec::new()).is_ready() {
+                progress = Poll::Ready(());
+            }
+            if is_shared && source.backlog() > MAX_WAITING {
+                source.shed(MAX_WAITING);
+            }
+        }
+        progress
+    })
+    .await;
+}
+
+/// Returns the next copy, or `None` after a backoff if the subscription has failed.
 async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<IncomingTransfer> {
     match subscriber.recv().await {
         Ok(transfer) => {
@@ -118,88 +150,6 @@ async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<Inc
             tokio::time::sleep(wait).await;
             None
         }
-    }
-}
-
-/// Hands one copy to every route whose filter selects it. Each route judges it alone, and what one of them cannot take is
-/// lost, and counted, for that one only.
-async fn fan_in(
-    feeds: &[Arc<Feed>],
-    transfer: &mut IncomingTransfer,
-    collects: OwnedSemaphorePermit,
-    place: Option<&mut RouteService>,
-) {
-    let received_at = Instant::now();
-    let topic = transfer.meta().topic.clone().unwrap_or_default();
-    let feeds = || feeds.iter().map(|feed| &**feed);
-    let wanted = || feeds().filter(|feed| feed.filter.matches(&topic));
-    let content_len = transfer.meta().content_len;
-    let described = match describe(transfer.meta(), received_at) {
-        Ok(described) => described,
-        Err(cause) => {
-            wanted().for_each(|feed| Refused::Header(cause).lose(&feed.route, 0));
-            return;
-        }
-    };
-    let max_bytes = |feed: &Feed| feed.route.max_message_bytes();
-    let (mut first, mut others) = (None, Vec::new());
-    for feed in wanted() {
-        match admit(&feed.route, &described, content_len, max_bytes(feed)) {
-            Err(refused) => refused.lose(&feed.route, 0),
-            Ok(()) if first.is_none() => first = Some(feed),
-            Ok(()) => others.push(feed),
-        }
-    }
-    let Some(first) = first else { return };
-    let taking = || std::iter::once(first).chain(others.iter().copied());
-    // As much as the most generous of them takes; what is too large for another one ends in that one's stack.
-    let largest = taking().map(max_bytes).max().unwrap_or(0);
-    let collected = collect(&first.route, described, transfer, received_at, largest).await;
-    let envelope = match collected {
-        Ok(envelope) => envelope,
-        Err(refused) => {
-            taking().for_each(|feed| refused.lose(&feed.route, 0));
-            return;
-        }
-    };
-    drop(collects);
-    if let Some(place) = place {
-        // Called is taken; what becomes of it is counted below.
-        return drop(place.call(envelope));
-    }
-    // Boxed: the copies of a single route would carry room for it.
-    Box::pin(enter_all(first, others, envelope)).await;
-}
-
-/// Beside each other: a route that has no room holds up its own copies only.
-async fn enter_all(first: &Feed, others: Vec<&Feed>, envelope: Envelope) {
-    let others = others.into_iter().map(|feed| {
-        let mut copy = envelope.clone();
-        copy.route = feed.route.id().clone();
-        note_spelling(&feed.route, &copy);
-        enter(feed, copy)
-    });
-    let mut all: Vec<_> = others.collect();
-    all.insert(0, enter(first, envelope));
-    join_all(all).await;
-}
-
-/// Hands a copy to a route, or waits for room if few others do.
-async fn enter(feed: &Feed, envelope: Envelope) {
-    let mut place = feed.stack.clone();
-    let ready = match poll_fn(|cx| Poll::Ready(place.poll_ready(cx))).await {
-        Poll::Ready(ready) => ready.is_ok(),
-        Poll::Pending => {
-            let Ok(_waits) = feed.waiting.try_acquire() else {
-                let ledger = &feed.route.parts().ledger;
-                return ledger.lost(envelope.payload.len(), DropCause::QueueFull);
-            };
-            place.ready().await.is_ok()
-        }
-    };
-    if ready {
-        // Called is taken; what becomes of it is counted below.
-        let _outcome = place.call(envelope);
     }
 }
 

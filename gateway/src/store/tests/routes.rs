@@ -11,12 +11,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::store::contract::faults::Medium;
 use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, Swap};
-use weida_bridge::{BoxFuture, DropCause, Envelope, Ledger, RouteId, Store, StoreError};
-use weida_core::Topic;
+use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
+use weida_bridge::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic};
 
 use super::{Engine, open, settings};
-use crate::config::valid::DeadLetterBounds;
-use crate::kept::{Kept, Letters, MessageRow, Spool, Way, Why};
+use crate::kept::{Kept, Letters, RouteStorage};
 
 /// Longest write that is waited for: a store without power says so, or says nothing.
 const PATIENCE: Duration = Duration::from_millis(250);
@@ -57,71 +56,52 @@ impl<S: Store> Store for Lent<S> {
 
 /// One route's spool and dead letters.
 struct Route {
-    spool: Arc<Spool>,
+    spool: Arc<RouteStorage>,
     letters: Arc<Letters>,
 }
 
 impl Route {
     async fn on(store: Arc<dyn Store>) -> Self {
         let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
-        let id = RouteId::new("r");
-        Self {
-            spool: kept.spool(&id, true, &Ledger::new(id.clone())).unwrap(),
-            letters: kept.letters(&id),
-        }
+        let spool = kept.route(&"r".into(), true);
+        let letters = Arc::clone(spool.letters());
+        Self { spool, letters }
     }
 
     /// True when the message is safe.
     async fn spill(&self, number: u64) -> bool {
-        let Way::Behind(turn) = self.spool.enter(false, None, Instant::now()) else {
-            panic!("nothing goes on here");
-        };
-        let row = MessageRow::new(&message(number), &self.spool.shelf.clock);
-        let write = self.spool.shelf.write(self.spool.put(turn.number, &row));
-        let written = timeout(PATIENCE, write).await;
-        turn.written();
-        matches!(written, Ok(Ok(())))
+        let write = self.spool.append(vec![(number, message(number))]);
+        matches!(timeout(PATIENCE, write).await, Ok(Ok(())))
     }
 
     async fn bury(&self, number: u64) -> bool {
-        let why = Why {
+        let write = self.spool.dead_letter(DeadLetter {
+            envelope: message(number),
             cause: DropCause::RefusedByDestination,
             attempts: 1,
-            error: "no".into(),
+            reason: "no".into(),
             row: None,
-        };
-        let (message, bounds) = (message(number), DeadLetterBounds::default());
-        let kept = self.letters.keep(&message, &why, &bounds);
-        matches!(timeout(PATIENCE, kept).await, Ok(Ok(())))
+        });
+        matches!(timeout(PATIENCE, write).await, Ok(Ok(())))
     }
 
     /// What is there, and takes the first half of the spool out.
     async fn read(&self) -> (Vec<u64>, BTreeSet<u64>) {
-        let mut spooled = Vec::new();
-        loop {
-            let rows = self.spool.next().await.unwrap();
-            if rows.is_empty() {
-                break;
-            }
-            for next in rows {
-                let row = next.row.expect("a whole row");
-                spooled.push((next.number, number(&row.payload)));
-                self.spool.handed_on(next.number, None);
-            }
-        }
+        let all = Rows::Range(self.spool.recovered().range, usize::MAX);
+        let rows = self.spool.read(all).await.unwrap().into_iter();
+        let numbers = rows.map(|row| number(&row.envelope.expect("a whole row").payload));
+        let mut spooled: Vec<_> = numbers.collect();
         let letters = self.letters.list(None, usize::MAX).await.unwrap();
         let letters = letters.iter().map(|it| number(&it.payload)).collect();
         let done = spooled.len() / 2;
-        for (place, _) in spooled.drain(..done) {
-            self.spool.forget(place).await;
-        }
-        (spooled.into_iter().map(|(_, it)| it).collect(), letters)
+        self.spool.remove(spooled.drain(..done).collect()).await.unwrap();
+        (spooled, letters)
     }
 }
 
-fn message(number: u64) -> Envelope {
+fn message(number: u64) -> Arc<Envelope> {
     let payload = Bytes::copy_from_slice(&number.to_be_bytes());
-    Envelope::new("r".into(), Topic::default(), payload, Instant::now())
+    Arc::new(Envelope::new(Topic::default(), payload, Instant::now()))
 }
 
 fn number(payload: &[u8]) -> u64 {
@@ -137,7 +117,7 @@ pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
         let store = Arc::new(medium.open().expect("after a power cut the store opens"));
         let route = Route::on(Arc::new(Lent(Arc::clone(&store)))).await;
         let before = route.letters.list(None, usize::MAX).await.unwrap().len();
-        let all = route.spool.held().0;
+        let all = route.spool.recovered().messages;
         let (spooled, letters) = route.read().await;
         assert!(spooled.is_sorted(), "cut {seed}: {spooled:?}");
         assert_eq!(before, letters.len());
@@ -184,7 +164,7 @@ async fn gateway_12_what_routes_keep_is_there_after_a_restart() {
         let settings = settings(engine, folder.path());
         for life in 0..3 {
             let route = Route::on(open(&settings).unwrap()).await;
-            assert_eq!(route.spool.held().0, life * 5, "{engine:?}");
+            assert_eq!(route.spool.recovered().messages, life * 5, "{engine:?}");
             assert_eq!(route.letters.held().0 as u64, life, "{engine:?}");
             for number in 0..5 {
                 assert!(route.spill(life * 5 + number).await);

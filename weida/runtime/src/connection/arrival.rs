@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
@@ -73,8 +74,12 @@ impl Arrival {
         let mut reader = Reader::new(connection.shared().config.limits.max_header_bytes);
         let ready = matches!(*connection.0.phase.borrow(), Phase::Ready);
         // Exchanges have no number, so their order is nobody's.
-        let orders = !self.is_exchange() && connection.orders_arrivals();
-        let turn = orders.then(|| connection.0.line.stand(!ready)).flatten();
+        let in_order = match ready {
+            true => connection.has_capability(),
+            false => connection.shared().config.private_capability.is_some(),
+        };
+        let orders = !self.is_exchange() && (in_order || connection.orders_arrivals());
+        let mut turn = orders.then(|| connection.0.line.stand(!ready)).flatten();
         // Without a free slot nothing is read, so that what heads may hold
         // stays bounded. [weida INV-1]
         let reads_ahead = ready
@@ -90,6 +95,7 @@ impl Arrival {
                         if is_light(&head) {
                             return Some(waiting);
                         }
+                        let waiting = waiting.line_up()?;
                         let place = Arc::clone(connection.intake().head_slots());
                         let place = place.try_acquire_owned().ok();
                         scope.spawn(deliver(Some((waiting, place))));
@@ -115,10 +121,13 @@ impl Arrival {
         if let Some(missing) = &missing {
             self.place = missing.place;
         }
+        if orders && in_order && turn.is_none() {
+            turn = connection.0.line.stand(true);
+        }
         let task = async move {
             let read = self.read(&connection, reader, permit, turn.as_ref()).await;
             let waiting = read.and_then(|(arrival, head, rest, place)| {
-                let waiting = dispatch::dispatch(&connection, arrival, &head, rest)?;
+                let waiting = dispatch::dispatch(&connection, arrival, &head, rest)?.line_up()?;
                 Some((waiting, place.filter(|_| !is_light(&head))))
             });
             drop(missing);
@@ -155,14 +164,13 @@ impl Arrival {
         permit: Option<OwnedSemaphorePermit>,
         turn: Option<&Turn>,
     ) -> Option<(Self, Head, Bytes, Option<OwnedSemaphorePermit>)> {
-        let limits = &connection.shared().config.limits;
         let exec = &connection.shared().exec;
         let mut permit = match permit {
             Some(permit) => permit,
             None => slot(connection).await?,
         };
         let read = exec.timeout(
-            limits.header_timeout(),
+            head_timeout(connection),
             reader.read_preamble(&mut self.recv),
         );
         match read.await {
@@ -200,7 +208,7 @@ impl Arrival {
             }
             permit = slot(connection).await?;
         }
-        let read = exec.timeout(limits.header_timeout(), reader.read_header(&mut self.recv));
+        let read = exec.timeout(head_timeout(connection), reader.read_header(&mut self.recv));
         match read.await {
             Some(Ok((head, rest))) => Some((self, head, rest, Some(permit))),
             Some(Err(failure)) => {
@@ -243,6 +251,18 @@ impl Arrival {
         if let Some(mut reply) = self.reply {
             reply.reset(codes::SHUTDOWN);
         }
+    }
+}
+
+/// Returns how long a frame head may take to arrive.
+///
+/// A stream that is stopped before its head was read gets no report, and its sender may already
+/// have the receipt. A peer that shares the private capability would wait for that report for
+/// ever, so only the connection's idle timeout applies to it.
+fn head_timeout(connection: &Connection) -> Duration {
+    match connection.has_capability() {
+        true => Duration::from_secs(u32::MAX.into()),
+        false => connection.shared().config.limits.header_timeout(),
     }
 }
 

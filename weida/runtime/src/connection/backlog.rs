@@ -4,8 +4,6 @@
 //! of them gets a task. Each is an open stream: the stream budget bounds them.
 //! `[weida FC-4]`
 
-use weida_core::codes;
-
 use super::delivery::Delivered;
 use crate::exec::Scope;
 use crate::queue::Place;
@@ -18,15 +16,9 @@ pub(super) struct Backlog(Vec<Place<IncomingTransfer>>);
 impl Backlog {
     /// Lets an arrival wait whose queue is full.
     pub(super) async fn keep(&mut self, waiting: Option<Delivered>, scope: &mut Scope) {
-        match waiting {
+        match waiting.and_then(Delivered::line_up) {
             None => {}
-            Some(Delivered::Transfer(queue, mut transfer)) => {
-                transfer.leave_the_packet();
-                match queue.line_up(transfer) {
-                    Ok(place) => self.remember(place),
-                    Err(transfer) => transfer.refuse(codes::UNKNOWN_ENDPOINT),
-                }
-            }
+            Some(Delivered::InLine(place)) => self.remember(place),
             Some(other) => {
                 // The reader is usually just behind: one turn of the scheduler is
                 // cheaper than a task.

@@ -7,7 +7,7 @@ use weida_core::codes;
 
 use super::{Connection, RecvHalf};
 use crate::exec::{Scope, poll_once};
-use crate::queue::{PushError, Queue};
+use crate::queue::{Place, PushError, Queue};
 use crate::stream::Incoming;
 use crate::transfer::{IncomingRequest, IncomingTransfer};
 
@@ -16,6 +16,8 @@ use crate::transfer::{IncomingRequest, IncomingTransfer};
 #[derive(Debug)]
 pub(crate) enum Delivered {
     Transfer(Arc<Queue<IncomingTransfer>>, IncomingTransfer),
+    /// A transfer whose position in its queue is fixed.
+    InLine(Place<IncomingTransfer>),
     Request(Arc<Queue<IncomingRequest>>, IncomingRequest),
     Raw(Arc<Queue<Incoming>>, Incoming),
     /// An event, and the stream that told it.
@@ -28,10 +30,23 @@ impl Delivered {
         scope.spawn(self.deliver());
     }
 
+    /// Fixes a transfer's position in its queue, so that later arrivals cannot overtake it.
+    /// Returns `None` if the endpoint is gone.
+    pub(super) fn line_up(self) -> Option<Self> {
+        let Self::Transfer(queue, mut transfer) = self else {
+            return Some(self);
+        };
+        transfer.leave_the_packet();
+        let place = queue.line_up(transfer);
+        let place = place.map_err(|transfer| transfer.refuse(codes::UNKNOWN_ENDPOINT));
+        place.ok().map(Self::InLine)
+    }
+
     /// Tries again without waiting.
     pub(crate) fn retry(self) -> Option<Self> {
         match self {
             Self::Transfer(queue, item) => queue.offer(item),
+            Self::InLine(place) => place.waits().then_some(Self::InLine(place)),
             Self::Request(queue, item) => queue.offer(item),
             Self::Raw(queue, item) => queue.offer(item),
             Self::Event(queue, event, told) => told.offer(queue, event),
@@ -47,6 +62,7 @@ impl Delivered {
                     item.refuse(codes::UNKNOWN_ENDPOINT);
                 }
             }
+            Self::InLine(place) => place.await,
             // A request dropped unanswered says NO_REPLY by itself.
             Self::Request(queue, item) => drop(queue.push(item).await),
             Self::Raw(queue, item) => {
@@ -71,7 +87,7 @@ impl Delivered {
             Self::Request(_, request) | Self::Raw(_, Incoming::Exchange(request)) => {
                 request.leave_the_packet();
             }
-            Self::Raw(..) | Self::Event(..) => {}
+            Self::InLine(_) | Self::Raw(..) | Self::Event(..) => {}
         }
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn ours(config: &RuntimeConfig, link: &Link) -> Hello {
     if limits.path_report && matches!(link, Link::Quic(_)) {
         capabilities.push(CAPABILITY_PATH_REPORT);
     }
+    capabilities.extend(config.private_capability);
     Hello {
         capabilities,
         offered: config.guarantees,
@@ -128,7 +129,12 @@ pub(super) fn received(connection: &Connection, theirs: &Hello) {
     let config = &connection.shared().config;
     let ours = ours(config, connection.link());
     match weida_protocol::negotiate(&ours, theirs) {
-        Ok(agreed) => settle(connection, agreed),
+        Ok(agreed) => {
+            let code = config.private_capability;
+            let shared = code.is_some_and(|code| theirs.capabilities.contains(&code));
+            connection.0.has_capability.store(shared, Ordering::Release);
+            settle(connection, agreed);
+        }
         Err(error) => connection.negotiation_failed(&error.to_string()),
     }
 }

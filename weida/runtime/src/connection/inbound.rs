@@ -28,12 +28,6 @@ use crate::local::inproc::End;
 use crate::local::unix::{Group, Inbound};
 use crate::transport;
 
-/// How long arrivals of a lost connection may wait for room in the queue of a
-/// living endpoint before they are given up, unless the connection may linger. They
-/// keep its place until then, so that connections that come and go cannot pile
-/// them up. `[weida INV-3]`
-const DELIVER_AFTER_LOSS: Duration = Duration::from_secs(10);
-
 /// How long the HELLO of a lost connection may take to be read.
 const GREET_AFTER_LOSS: Duration = Duration::from_millis(100);
 
@@ -82,13 +76,11 @@ pub(super) async fn serve(connection: Connection, begun: Option<hello::Begun>) {
     }
 }
 
-/// Waits for the arrivals of a lost connection, whose sender may have their receipts.
+/// Waits until the arrivals of a lost connection are queued: their sender may have the receipts.
+/// The connection counts against its binding's limits until then, which bounds the memory.
 async fn deliver_the_rest(connection: &Connection, mut scope: Scope) {
     let shared = connection.shared();
-    scope.wait_within(DELIVER_AFTER_LOSS).await;
-    if let Ok(_lingers) = shared.lingering.try_acquire() {
-        shared.stop.run_until_cancelled(scope.wait()).await;
-    }
+    shared.stop.run_until_cancelled(scope.wait()).await;
     let cut = scope.finish_within(Duration::ZERO).await;
     if cut > 0 {
         shared.given_up.fetch_add(cut as u64, Ordering::Relaxed);
@@ -97,21 +89,13 @@ async fn deliver_the_rest(connection: &Connection, mut scope: Scope) {
 }
 
 impl Connection {
-    /// Delivers in a task of its own, which does not end with the accepting. After
-    /// a loss it has [`DELIVER_AFTER_LOSS`], and the connection keeps its place.
+    /// Delivers in a task of its own, which outlives the accept loop. The connection counts
+    /// against its binding's limits until the task ends.
     pub(crate) fn deliver_later(&self, delivery: impl Future<Output = ()> + Send + 'static) {
-        let connection = self.clone();
+        let stop = self.shared().stop.clone();
         let undelivered = self.0.undelivered.token();
         self.shared().tasks.spawn(async move {
-            let given_up = async {
-                connection.closed().await;
-                connection.shared().exec.sleep(DELIVER_AFTER_LOSS).await;
-            };
-            tokio::select! {
-                biased;
-                () = delivery => {}
-                () = given_up => {}
-            }
+            stop.run_until_cancelled(delivery).await;
             drop(undelivered);
         });
     }
@@ -120,7 +104,7 @@ impl Connection {
 /// Waits until an acceptor can be told that a consumer is gone: as long as it
 /// takes, since nothing else tells it. Those that find no room in
 /// [`Shared::departures`](crate::shared::Shared::departures) wait as the other
-/// arrivals of their connection do, for a while and with its place.
+/// arrivals of their connection do, with its place.
 fn depart(connection: &Connection, departure: Delivered, scope: &mut Scope) {
     let shared = connection.shared();
     match Arc::clone(&shared.departures).try_acquire_owned() {
@@ -198,6 +182,9 @@ async fn accept(
             transport::grant_all_streams(quic, &connection.shared().config.limits);
         }
         backlog.keep(waiting, scope).await;
+        if connection.has_capability() {
+            wait_for_line(connection, quic).await;
+        }
         if let (Some(_), Some(error)) = (&uni_over, &bi_over) {
             return error.clone();
         }
@@ -206,6 +193,21 @@ async fn accept(
             batch = 0;
             tokio::task::yield_now().await;
         }
+    }
+}
+
+/// Waits until the accepted streams are dispatched, so that the next one needs no task to wait
+/// for them.
+async fn wait_for_line(connection: &Connection, quic: &quinn::Connection) {
+    let Some(emptied) = connection.0.line.emptied() else {
+        return;
+    };
+    let shared = connection.shared();
+    let wait = emptied.run_until_cancelled(quic.closed());
+    let limit = shared.config.limits.header_timeout();
+    // Later streams may occupy the flow-control window that the missing head needs.
+    if Box::pin(shared.exec.timeout(limit, wait)).await.is_none() {
+        connection.0.line.skip();
     }
 }
 

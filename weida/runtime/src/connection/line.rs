@@ -5,6 +5,9 @@
 //! matters: the first number seen sets the position of its scope. So parked
 //! streams stand in line, and so does what arrives while somebody still does;
 //! after that there is no line. `[wire 5.1, 13]`
+//!
+//! If both sides share a private capability, a later stream whose head is incomplete also stands
+//! in line, so that streams are dispatched in the order in which they were opened.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -15,6 +18,17 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub(super) struct Line(Mutex<Option<CancellationToken>>);
 
 impl Line {
+    /// Returns a token that is cancelled when the line is empty, or `None` if it is empty now.
+    pub(super) fn emptied(&self) -> Option<CancellationToken> {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.clone().filter(|last| !last.is_cancelled())
+    }
+
+    /// Lets later arrivals pass those that are in line now.
+    pub(super) fn skip(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// A turn behind everybody in line; `None` when nobody is and `must` does
     /// not ask for one.
     pub(super) fn stand(&self, must: bool) -> Option<Turn> {

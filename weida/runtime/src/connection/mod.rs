@@ -32,6 +32,7 @@ use crate::sequence::{Sequence, numbers_messages};
 use crate::shared::Shared;
 use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
+use crate::transfer::TransferMeta;
 
 mod arrival;
 mod backlog;
@@ -114,6 +115,8 @@ struct Inner {
     outgoing: OnceLock<Box<Outgoing>>,
     /// Our own HELLO is written.
     greeted: AtomicBool,
+    /// Both sides listed the same private capability.
+    has_capability: AtomicBool,
     /// The log names a path where the peer subscribed for nothing.
     is_astray: AtomicBool,
     phase: watch::Sender<Phase>,
@@ -166,6 +169,7 @@ impl Connection {
             outgoing: OnceLock::new(),
             line: line::Line::default(),
             greeted: AtomicBool::new(false),
+            has_capability: AtomicBool::new(false),
             is_astray: AtomicBool::new(false),
             phase: watch::Sender::new(Phase::Greeting),
             undelivered: TaskTracker::new(),
@@ -251,6 +255,19 @@ impl Connection {
     /// configured. `[weida GS-4]`
     fn orders_arrivals(&self) -> bool {
         numbers_messages(&self.0.shared.config.guarantees)
+    }
+
+    /// Returns whether both sides listed the same private capability in their HELLO.
+    pub(crate) fn has_capability(&self) -> bool {
+        self.0.has_capability.load(Ordering::Acquire)
+    }
+
+    /// Fails with [`Error::Unsupported`] if `meta` needs a capability that the peer lacks.
+    pub(crate) fn check_capability(&self, meta: &TransferMeta) -> Result<()> {
+        if meta.needs_capability && !self.has_capability() {
+            return Err(Error::Unsupported);
+        }
+        Ok(())
     }
 
     /// The flows of this connection, if datagrams were agreed on.

@@ -64,6 +64,20 @@ impl Cursors {
         self.latest.changed().await.ok()?;
         Some(*self.latest.borrow_and_update())
     }
+
+    /// Waits until the transfer's connection has ended. It is ready at once if that is what ended
+    /// the report.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe.
+    pub async fn connection_lost(&self) {
+        if let Some(connection) = self.connection.upgrade()
+            && !connection.is_gone()
+        {
+            connection.closed().await;
+        }
+    }
 }
 
 impl Drop for Cursors {

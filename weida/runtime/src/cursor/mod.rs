@@ -27,3 +27,14 @@ pub(crate) use incoming::arrived;
 pub(crate) use orders::{Ordered, Orders};
 pub use outgoing::Reporter;
 pub use set::CursorSet;
+
+/// The report level at which a receiver states why it did not take a transfer.
+///
+/// A short transfer has its receipt before the receiver can stop it, so its sender does not see a
+/// refusal. If the sender orders this level, a receiver of this runtime reports the
+/// [stop code](crate::codes) as the offset when no endpoint takes the transfer. Applications may
+/// report codes of their own.
+///
+/// Ordering it also declares that the sender waits for the report. If [`Reporter::finish`] cannot
+/// send the report, it closes the connection, which ends that wait.
+pub const REFUSED_LEVEL: weida_core::CursorLevel = weida_core::CursorLevel::Application(0x3e00);

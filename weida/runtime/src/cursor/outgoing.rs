@@ -6,9 +6,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_core::{CursorLevel, Error, ReportMode, Result};
+use weida_core::{CursorLevel, Error, ReportMode, Result, codes};
 use weida_protocol::{CursorRecord, varint};
 
+use super::REFUSED_LEVEL;
 use super::line::ReportStream;
 use crate::connection::Connection;
 use crate::transfer::IncomingMeta;
@@ -142,13 +143,20 @@ impl Reporter {
         let now = self.connection.shared().exec.now();
         self.push_records(now, Step::is_news);
         let Self {
-            connection, line, ..
+            connection,
+            line,
+            levels,
+            ..
         } = &mut self;
         let exec = &connection.shared().exec;
         let limit = connection.shared().config.limits.header_timeout();
+        let mut awaited = Awaited(levels.contains(&REFUSED_LEVEL).then_some(&*connection));
         let flushed = exec
             .timeout(limit, poll_fn(|cx| line.poll_flush(cx, connection)))
             .await;
+        if flushed.is_some() {
+            awaited.0 = None;
+        }
         if matches!(flushed, Some(Ok(()))) {
             line.finish(connection);
         } else {
@@ -191,6 +199,17 @@ impl Reporter {
                 let level = *level;
                 self.line.push(CursorRecord { level, offset });
             }
+        }
+    }
+}
+
+/// Closes the connection when a report that its sender waits for is abandoned.
+struct Awaited<'a>(Option<&'a Connection>);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.0 {
+            connection.close(codes::CANCELED, "a delivery report could not be sent");
         }
     }
 }

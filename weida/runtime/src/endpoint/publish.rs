@@ -132,7 +132,7 @@ impl Publisher {
 
     /// [`Publisher::publish`] with metadata, saying also how many copies were
     /// dropped. Content type, trace context and extensions of `meta` travel with every
-    /// copy; its other fields are the fan-out's own and are not read.
+    /// copy, and `needs_capability` applies; its other fields are the fan-out's own and are not read.
     ///
     /// # Errors
     ///
@@ -148,6 +148,7 @@ impl Publisher {
             tracestate: meta.tracestate(),
             content_type: meta.content_type.as_deref(),
             extensions: meta.extensions.as_extensions(),
+            needs_capability: meta.needs_capability,
         };
         let path = self.state.attached.path();
         path.publish(topic, payload.into(), &said, &self.state.drops)

@@ -53,6 +53,13 @@ impl Pusher {
         peer_count;
     }
 
+    /// Returns whether at least one peer is connected, and every connected peer shares this
+    /// runtime's [`private_capability`](crate::RuntimeConfig::private_capability).
+    pub fn peers_have_capability(&self) -> bool {
+        let live = self.dialler().live();
+        !live.is_empty() && live.iter().all(|(peer, _)| peer.has_capability())
+    }
+
     /// Bodies the outbox discarded.
     pub fn dropped(&self) -> u64 {
         self.state.outbox.dropped()

@@ -11,7 +11,7 @@ use super::admission::{Hook, SubscriptionRequest, Verdict};
 use super::budget::Budget;
 use super::index::Holder;
 use super::writer::{Copy, reserve};
-use super::{DropTable, FilterTerms, Wanted};
+use super::{DropCause, DropTable, FilterTerms, Wanted};
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId, SendHalf};
 
@@ -68,6 +68,8 @@ pub(crate) struct Said<'a> {
     pub(crate) tracestate: Option<&'a str>,
     pub(crate) content_type: Option<&'a str>,
     pub(crate) extensions: Extensions<'a>,
+    /// Only subscribers that share the private capability get a copy.
+    pub(crate) needs_capability: bool,
 }
 
 /// What became of one message at its publisher.
@@ -339,6 +341,9 @@ impl Path {
                 continue;
             };
             let sent = match member.refuses(header_bytes) {
+                None if said.needs_capability && !member.writer.connection().has_capability() => {
+                    Err(DropCause::TooLarge)
+                }
                 None => member.writer.push(&copy),
                 Some(cause) => Err(cause),
             };

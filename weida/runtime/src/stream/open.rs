@@ -20,6 +20,7 @@ pub(crate) async fn open_uni(dialler: &Dialler, meta: &TransferMeta) -> Result<O
     let mut chooser = dialler.chooser();
     loop {
         let (connection, slot) = chooser.next().await?;
+        connection.check_capability(meta)?;
         connection.make_way_for_reports(meta).await;
         let ordered = Ordered::followed(&connection, meta)?;
         let head = slot.head(meta, &ordered)?;
@@ -44,6 +45,7 @@ pub(crate) async fn open_bi(
     let mut chooser = dialler.chooser();
     loop {
         let (connection, slot) = chooser.next().await?;
+        connection.check_capability(meta)?;
         connection.make_way_for_reports(meta).await;
         let ordered = Ordered::followed(&connection, meta)?;
         let head = slot.head(meta, &ordered)?;
@@ -69,6 +71,7 @@ pub(crate) async fn request(
     let mut chooser = dialler.chooser();
     loop {
         let (connection, slot) = chooser.next().await?;
+        connection.check_capability(meta)?;
         // Nobody is left who could read a report.
         let head = slot.head(meta, &Ordered::unread(&connection, meta))?;
         connection.check_header(head.header_bytes())?;

@@ -127,6 +127,7 @@ impl IncomingRequest {
             Some(trace) => (Some(trace), meta.tracestate()),
             None => (self.meta().trace, self.meta().tracestate.as_deref()),
         };
+        self.connection.check_capability(&meta)?;
         let ordered = Ordered::followed(&self.connection, &meta)?;
         let frame = meta.reply_frame(trace, state, &ordered)?;
         self.connection.check_header(frame.header_bytes())?;

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use weida_core::{Error, Result, codes};
 use super::{Gap, IncomingMeta};
 use crate::connection::halves::RecvFail;
 use crate::connection::{Connection, ConnectionId, InUse, RecvHalf};
-use crate::cursor::Reporter;
+use crate::cursor::{REFUSED_LEVEL, Reporter};
 
 /// An inbound transfer: one receive stream and what its head said.
 ///
@@ -80,6 +81,12 @@ impl IncomingTransfer {
     /// identity.
     pub fn connection(&self) -> ConnectionId {
         self.connection.id()
+    }
+
+    /// Returns whether the connection has ended. The payload may still be readable, but no report
+    /// reaches the sender.
+    pub fn is_connection_lost(&self) -> bool {
+        self.connection.link().is_gone()
     }
 
     /// Where the sender's packets come from now; `None` on a local transport.
@@ -202,7 +209,17 @@ impl IncomingTransfer {
 
     /// Stops the stream with a code of the dispatch table.
     pub(crate) fn refuse(mut self, code: u64) {
-        self.stop(code);
+        let reporter = self.meta.report.contains(&REFUSED_LEVEL);
+        let Some(mut reporter) = reporter.then(|| self.reporter()).flatten() else {
+            return self.stop(code);
+        };
+        let shared = Arc::clone(self.connection.shared());
+        // The stream stays open until the report is sent, so the stream limit bounds these tasks.
+        shared.tasks.spawn(async move {
+            drop(reporter.report(REFUSED_LEVEL, code).await);
+            drop(reporter.finish().await);
+            self.stop(code);
+        });
     }
 
     pub(super) fn stop(&mut self, code: u64) {

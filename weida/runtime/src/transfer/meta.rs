@@ -37,6 +37,11 @@ pub struct TransferMeta {
     pub report_mode: ReportMode,
     /// Header keys from 64, which no version of the protocol defines.
     pub extensions: ExtensionsBuf,
+    /// Sends the transfer only to a peer that shares this runtime's
+    /// [`private_capability`](crate::RuntimeConfig::private_capability). For any other peer, a
+    /// push, request or reply fails with [`Error::Unsupported`] before anything is sent, and a
+    /// published copy is dropped and counted as too large. Other patterns ignore this field.
+    pub needs_capability: bool,
 }
 
 impl TransferMeta {

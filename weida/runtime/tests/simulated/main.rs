@@ -2,6 +2,7 @@
 //! silence, partition and restart without a second of waiting.
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
+mod capability;
 mod faults;
 mod network;
 mod outcomes;

@@ -57,12 +57,12 @@ async fn fc_4_what_waits_for_a_reader_has_no_task_and_keeps_its_turn() {
     }
 }
 
-/// Senders come, get their receipts and go. The queue takes 256, and 32 connections linger.
+/// Senders connect, get their receipts and disconnect, while the queue of 256 is full.
 #[tokio::test(start_paused = true)]
-async fn tx_10_what_a_sender_left_waits_for_its_reader_or_is_counted() {
+async fn transfers_of_disconnected_senders_wait_for_their_reader() {
     let world = World::start(3).await;
     let puller = world.listener().puller("/push").unwrap();
-    for pushes in [256].into_iter().chain([2; 33]) {
+    for pushes in [256].into_iter().chain([2; 100]) {
         let (runtime, _) = world.client();
         let pusher = runtime.pusher(Trust::by_address());
         soon(pusher.connect(&world.url("/push"))).await.unwrap();
@@ -73,8 +73,8 @@ async fn tx_10_what_a_sender_left_waits_for_its_reader_or_is_counted() {
         soon(runtime.shutdown()).await;
     }
     sleep(Duration::from_secs(3600)).await;
-    assert_eq!(world.runtime().given_up_arrivals(), 2);
-    for _ in 0..256 + 2 * 32 {
+    assert_eq!(world.runtime().given_up_arrivals(), 0);
+    for _ in 0..256 + 2 * 100 {
         let transfer = soon(puller.recv()).await.unwrap();
         assert_eq!(soon(transfer.collect(3)).await.unwrap(), b"job");
     }

@@ -12,6 +12,9 @@ use weida::{
 /// Virtual: longer than any timeout under test, and gone in a moment.
 const PATIENCE: Duration = Duration::from_secs(600);
 
+/// The server's private capability. Only clients that configure it too are affected.
+pub(crate) const CAPABILITY: u64 = 0x1234_5678;
+
 /// The server's port.
 const PORT: u16 = 7443;
 
@@ -47,6 +50,7 @@ impl World {
     async fn start_again_with(&mut self, limits: Limits) {
         let runtime = Runtime::new(RuntimeConfig {
             limits,
+            private_capability: Some(CAPABILITY),
             network: self.host.clone(),
             ..RuntimeConfig::default()
         })

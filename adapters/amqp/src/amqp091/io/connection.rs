@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -88,7 +89,12 @@ impl Connection {
     pub(crate) async fn channel(&self) -> Result<Channel, Fault> {
         let inner = Arc::new(self.inner.create_channel().await.map_err(failed)?);
         let returns = self.returns.clone();
-        Ok(Channel { inner, returns })
+        let frame_max = self.inner.configuration().frame_max() as usize;
+        Ok(Channel {
+            inner,
+            returns,
+            frame_max,
+        })
     }
 
     /// What happens to the connection from now on. The library keeps events for whoever asked, so there is one reader.
@@ -175,6 +181,7 @@ pub(crate) struct Channel {
     /// Every publish holds it, and a clone of the library's is a dozen reference counts.
     inner: Arc<lapin::Channel>,
     returns: Returns,
+    frame_max: usize,
 }
 
 /// How a queue is read.
@@ -329,6 +336,12 @@ impl Channel {
         self.inner.basic_nack(tag, options).await.map_err(failed)
     }
 
+    /// Returns whether the properties fit into one frame. A larger content header would close the
+    /// connection, which other routes share.
+    pub(crate) fn fits(&self, properties: &Properties) -> bool {
+        properties.frame_len() <= self.frame_max
+    }
+
     /// Publishes and waits for the broker's word. The message is on its way with the first poll, so futures that are polled
     /// in order publish in order. It needs a message id, by which it is known when it comes back.
     pub(crate) fn publish(
@@ -347,6 +360,11 @@ impl Channel {
             immediate: false,
         };
         let names = short(exchange).and_then(|exchange| Ok((exchange, short(routing_key)?)));
+        let names = names.and_then(|names| {
+            self.fits(&properties)
+                .then_some(names)
+                .ok_or(Fault::Unsendable)
+        });
         // In a box that goes when it is written: the wait for the broker is long, and needs little.
         let written = Box::pin(async move {
             let ((exchange, key), properties) = (names?, to_properties(properties)?);
@@ -405,16 +423,20 @@ pub(crate) struct Delivered {
 }
 
 impl Consumer {
-    /// The next delivery; `None` when the broker ended the reading and nothing else, as it does when the queue goes.
-    ///
-    /// # Cancel safety
-    /// Safe.
-    pub(crate) async fn next(&mut self) -> Option<Result<Delivered, Fault>> {
-        let delivery = match self.inner.next().await? {
-            Ok(delivery) => delivery,
-            Err(error) => return Some(Err(fault(&error))),
-        };
-        Some(Ok(Delivered {
+    /// Polls for the next delivery. Returns `None` once the consumer is cancelled, by us or by the
+    /// broker, as happens when the queue is deleted.
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Delivered, Fault>>> {
+        let delivery = ready!(self.inner.poll_next_unpin(cx));
+        Poll::Ready(delivery.map(|delivery| delivery.map(Delivered::new).map_err(failed)))
+    }
+}
+
+impl Delivered {
+    fn new(delivery: lapin::message::Delivery) -> Self {
+        Self {
             tag: delivery.delivery_tag,
             message: Received {
                 exchange: delivery.exchange.as_str().into(),
@@ -423,6 +445,6 @@ impl Consumer {
                 properties: from_properties(&delivery.properties),
                 payload: delivery.data.into(),
             },
-        }))
+        }
     }
 }

@@ -19,7 +19,7 @@ mod returns;
 mod sieve;
 
 pub(crate) use connection::{
-    Answer, Change, Channel, Connection, Consume, Consumer, Delivered, Fault,
+    Answer, Change, Channel, Confirmation, Connection, Consume, Consumer, Delivered, Fault,
 };
 #[cfg(feature = "amqp10")]
 pub(crate) use dial::{Stream, dial};

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Direction, FabricError, Pattern, Route};
+use weida_bridge::{AckOn, DeliveryClass, FabricError, Route};
 
 use super::config::{Broker, ConnectorConfig, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT};
 use crate::amqp091::{any_in_clear, sees_certificate};
@@ -106,12 +106,12 @@ impl ConnectorConfig {
         }
         let mut routes = HashSet::new();
         let sources = self.sources.iter();
-        let sources = sources.map(|it| (&it.route, &it.broker, &it.address, Direction::Ingress));
+        let sources = sources.map(|it| (&it.route, &it.broker, &it.address, true));
         let sinks = self.sinks.iter();
-        let sinks = sinks.map(|it| (&it.route, &it.broker, &it.address, Direction::Egress));
-        for (route, broker, address, direction) in sources.chain(sinks) {
+        let sinks = sinks.map(|it| (&it.route, &it.broker, &it.address, false));
+        for (route, broker, address, is_source) in sources.chain(sinks) {
             let name = || Box::<str>::from(route.id.as_str());
-            if !routes.insert((route.id.clone(), direction)) {
+            if !routes.insert((route.id.clone(), is_source)) {
                 refused.push(Refused::DuplicateRoute { name: name() });
             }
             if !names.contains(broker) {
@@ -119,12 +119,6 @@ impl ConnectorConfig {
                     route: name(),
                     broker: broker.clone(),
                 });
-            }
-            if route.direction != direction || route.pattern.direction() != direction {
-                refused.push(cannot(
-                    route,
-                    "the pattern is not supported for this source or destination",
-                ));
             }
             if address.is_empty() || address.len() > MAX_ADDRESS {
                 refused.push(cannot(route, "the address must be 1 to 512 bytes long"));
@@ -221,22 +215,8 @@ impl NodeSource {
         let route = &self.route;
         let at = |key: &str| format!("route.{}.{key}", route.id);
         range(refused, at("from.credit"), self.credit.into(), 1, 65_535);
-        let attempts = u64::from(self.max_attempts);
-        let most = u64::from(u32::MAX);
-        range(refused, at("dead_letter.max_attempts"), attempts, 1, most);
         if self.address.contains(SUBJECT) {
             refused.push(cannot(route, "a source address cannot contain {subject}"));
-        }
-        let lossless = route.delivery == DeliveryClass::AtLeastOnce;
-        if route.pattern == Pattern::Publish && (lossless || route.ack_on != AckOn::Sent) {
-            let why = "a weida publish destination does not acknowledge messages; set delivery = \"at-most-once\" and ack_on = \"sent\"";
-            refused.push(cannot(route, why));
-        }
-        if lossless && route.ack_on == AckOn::Sent {
-            refused.push(cannot(
-                route,
-                "at-least-once delivery requires ack_on = \"receipt\" or higher",
-            ));
         }
     }
 }
@@ -244,11 +224,7 @@ impl NodeSource {
 impl NodeSink {
     fn check(&self, refused: &mut Vec<Refused>) {
         let route = &self.route;
-        let at = |key: &str| format!("route.{}.{key}", route.id);
-        range(refused, at("in_flight"), self.in_flight.into(), 1, 65_535);
-        let pending = self.max_pending_replies as u64;
-        range(refused, at("max_pending_replies"), pending, 1, 1 << 20);
-        let asks = route.pattern == Pattern::Reply;
+        let asks = route.is_request;
         let why = match route.ack_on {
             AckOn::Stored if !(self.stored && self.durable) => {
                 "cannot verify that the address is durable; if it is, set sink_durability = \"stored\" and durable = true"
@@ -274,7 +250,7 @@ impl NodeSink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::amqp091::{Secret, route};
+    use crate::amqp091::Secret;
 
     fn broker() -> Broker {
         Broker::new("hub", "amqp://127.0.0.1".parse().unwrap())
@@ -326,8 +302,14 @@ mod tests {
 
     #[test]
     fn amqp_15_levels_that_a_node_cannot_give_are_refused() {
-        use AckOn::{Accepted, Receipt, Sent, Stored};
+        use AckOn::{Accepted, Sent, Stored};
         use DeliveryClass::{AtLeastOnce, AtMostOnce};
+        let route = |is_request, delivery, ack_on| Route {
+            is_request,
+            delivery,
+            ack_on,
+            ..Route::new("r".into(), weida_bridge::Template::identity(&crate::AMQP))
+        };
         let sink = |route| NodeSink::new(route, "hub", "orders");
         let of = |sources: Vec<NodeSource>, sinks: Vec<NodeSink>| {
             problems(&ConnectorConfig {
@@ -337,19 +319,17 @@ mod tests {
                 ..ConnectorConfig::default()
             })
         };
-        let pull = route(Pattern::Pull, AtLeastOnce, Stored);
+        let pull = route(false, AtLeastOnce, Stored);
         assert!(of(vec![], vec![sink(pull.clone())]).contains("sink_durability"));
         let stated = NodeSink {
             stored: true,
             ..sink(pull)
         };
         assert_eq!(of(vec![], vec![stated]), "");
-        let asks = route(Pattern::Reply, AtLeastOnce, Accepted);
+        let asks = route(true, AtLeastOnce, Accepted);
         assert!(of(vec![], vec![sink(asks)]).contains("not retried"));
         let source = |route| NodeSource::new(route, "hub", "orders");
-        let fan = route(Pattern::Publish, AtLeastOnce, Receipt);
-        assert!(of(vec![source(fan)], vec![]).contains("weida publish"));
-        let fan = route(Pattern::Publish, AtMostOnce, Sent);
+        let fan = route(false, AtMostOnce, Sent);
         assert_eq!(of(vec![source(fan.clone())], vec![]), "");
         let many = NodeSource::new(fan.clone(), "hub", "/queues/{subject}");
         assert!(of(vec![many], vec![]).contains("source address"));

@@ -42,6 +42,8 @@ pub struct Broker {
     pub reconnect: Reconnect,
     /// What we call ourselves. Links that outlive connections belong to it, so two gateways have two. Default `weida-gateway`.
     pub container_id: Box<str>,
+    /// Whether `container_id` is a default, which the gateway makes unique to its installation.
+    pub container_id_is_default: bool,
     /// Silence after which the broker is given up; it is asked for half of that. Default 30 s.
     pub idle_timeout: Duration,
     /// Largest frame either way. Default 64 KiB.
@@ -65,6 +67,7 @@ impl Broker {
             connect_timeout: Duration::from_secs(10),
             reconnect: Reconnect::default(),
             container_id: "weida-gateway".into(),
+            container_id_is_default: true,
             idle_timeout: Duration::from_secs(30),
             max_frame_bytes: 64 << 10,
             attach_timeout: Duration::from_secs(10),
@@ -106,16 +109,8 @@ pub struct NodeSource {
     pub address: Box<str>,
     /// Messages that may be unsettled: the route's whole window. Default 128.
     pub credit: u16,
-    /// One message after the other, so that their order crosses the route. Default false.
-    pub in_order: bool,
     /// Leaves it to the broker to settle after it heard an outcome. Default false.
     pub settles_second: bool,
-    /// How long a message may wait for weida before it goes back to its node. Default 10 min.
-    pub max_hold: Duration,
-    /// Attempts that may fail before a message is poison. Default 16.
-    pub max_attempts: u32,
-    /// What becomes of poison.
-    pub dead_letter: DeadLetter,
     /// A message above 128 MiB, which is never held and so can be no dead letter, stops the route and stays at the broker. Default
     /// false: it is rejected. (Named loss N21.)
     pub stops_at_oversize: bool,
@@ -134,27 +129,12 @@ impl NodeSource {
             broker: broker.into(),
             address: address.into(),
             credit: 128,
-            in_order: false,
             settles_second: false,
-            max_hold: Duration::from_secs(600),
-            max_attempts: 16,
-            dead_letter: DeadLetter::Route,
             stops_at_oversize: false,
             text_body: false,
             drop_meta: MetaNames::default(),
         }
     }
-}
-
-/// What becomes of a message that cannot be delivered. [amqp 13]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeadLetter {
-    /// The route keeps it: accepted when it did. What the route does not keep is rejected.
-    Route,
-    /// It is rejected, and the broker does what it does with such messages: the operator says that it keeps them.
-    Broker,
-    /// The route stops, and the message stays in its node.
-    Stop,
 }
 
 /// A route from weida to a node of a broker.
@@ -171,18 +151,8 @@ pub struct NodeSink {
     pub durable: bool,
     /// What the operator says of the node: durable messages that it accepted are on stable storage. Default false.
     pub stored: bool,
-    /// Messages without an outcome. Default 256.
-    pub in_flight: u16,
-    /// Longest wait for an outcome. Default 30 s.
-    pub attempt_timeout: Duration,
-    /// How often the broker may give a message back. Default 16.
-    pub max_attempts: u32,
-    /// The weida filter that `{1}` and `{rest}` of the template refer to. Default `#`.
-    pub filter: Box<str>,
     /// Reply routes: how the answer is found.
     pub reply: ReplyVia,
-    /// Reply routes: requests that may wait for their answer. Default 4096.
-    pub max_pending_replies: usize,
 }
 
 impl NodeSink {
@@ -195,12 +165,7 @@ impl NodeSink {
             address: address.into(),
             durable: true,
             stored: false,
-            in_flight: 256,
-            attempt_timeout: Duration::from_secs(30),
-            max_attempts: 16,
-            filter: "#".into(),
             reply: ReplyVia::Dynamic,
-            max_pending_replies: 4096,
         }
     }
 }

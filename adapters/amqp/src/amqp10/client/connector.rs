@@ -84,13 +84,13 @@ impl Connector {
         };
         let owner = &broker.container_id;
         for source in sources {
-            match NodeReader::new(source.clone(), owner, fabric, &metrics, &shown) {
+            match NodeReader::new(source.clone(), owner, &**fabric, &metrics, &shown) {
                 Ok(reader) => users.push(User::Reader(Box::new(reader))),
                 Err(error) => unknown(source.route.id.as_str(), error),
             }
         }
         for sink in sinks {
-            match NodeWriter::new(sink.clone(), owner, fabric, &metrics) {
+            match NodeWriter::new(sink.clone(), owner, &**fabric, &metrics) {
                 Ok(writer) => users.push(User::Writer(Box::new(writer))),
                 Err(error) => unknown(sink.route.id.as_str(), error),
             }

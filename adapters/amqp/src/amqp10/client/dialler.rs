@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::{Backoff, Reach};
+use weida_bridge::{Backoff, ConnectionState};
 
 use super::config::Broker;
 use super::wire::{Fault, NotOpen, Wire};
@@ -44,7 +44,9 @@ impl Dialler {
         let reconnect = self.broker.reconnect;
         let mut backoff = Backoff::from(reconnect);
         let mut at = 0_usize;
-        self.reach(Reach::Away("the broker was not reached yet"));
+        self.set_state(ConnectionState::Reconnecting(
+            "the broker was not reached yet".into(),
+        ));
         loop {
             let addr = &self.broker.addrs[at % self.broker.addrs.len()];
             debug!(%addr, "dialling");
@@ -55,7 +57,8 @@ impl Dialler {
                     info!(%addr, "connected");
                     match self.serve(wire, &stop, drain).await {
                         None => break,
-                        Some((opened, fault)) => self.ended(opened, &fault, &mut backoff),
+                        Some((_, None)) => Duration::ZERO,
+                        Some((opened, Some(fault))) => self.ended(opened, &fault, &mut backoff),
                     }
                 }
                 Some(Err(error)) => {
@@ -74,19 +77,19 @@ impl Dialler {
             }
         }
         self.metrics.ended(Ended::Shutdown).add(1);
-        self.reach(Reach::Away("the gateway is shutting down"));
-        if let User::Writer(writer) = self.user {
-            writer.end();
-        }
+        self.set_state(ConnectionState::Reconnecting(
+            "the gateway is shutting down".into(),
+        ));
     }
 
-    /// Uses a connection until it ends; `None` when we end it.
+    /// Uses a connection until it ends. Returns when it opened and the fault, if any, that ended
+    /// it; or `None` on shutdown.
     async fn serve(
         &mut self,
         mut wire: Wire,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Option<(Instant, Fault)> {
+    ) -> Option<(Instant, Option<Fault>)> {
         let opened = Instant::now();
         self.metrics.connects.add(1);
         self.is_here();
@@ -102,7 +105,7 @@ impl Dialler {
                 }
             },
         };
-        if served.is_ok() {
+        if matches!(served, Ok(Served::Stopped | Served::Halted)) {
             wire.leave().await;
         }
         wire.close().await;
@@ -110,9 +113,10 @@ impl Dialler {
             Ok(Served::Stopped) => None,
             Ok(Served::Halted) => {
                 let asked = stop.run_until_cancelled(anew.changed()).await;
-                asked.map(|_| (opened, Fault::Lost))
+                asked.map(|_| (opened, Some(Fault::Lost)))
             }
-            Err(fault) => Some((opened, fault)),
+            Ok(Served::Interrupted) => Some((opened, None)),
+            Err(fault) => Some((opened, Some(fault))),
         }
     }
 
@@ -136,10 +140,7 @@ impl Dialler {
     fn away(&self, over: &Over, backoff: &mut Backoff) -> Duration {
         let wait = over.wait(self.broker.reconnect, backoff);
         over.tell(&self.metrics, self.number, wait);
-        self.reach(match over.broken {
-            true => Reach::Broken(over.why),
-            false => Reach::Away(over.why),
-        });
+        self.set_state(over.state());
         wait
     }
 
@@ -152,10 +153,10 @@ impl Dialler {
         self.metrics.set_status(self.number, status);
     }
 
-    fn reach(&self, reach: Reach) {
+    fn set_state(&self, state: ConnectionState) {
         match &self.user {
-            User::Reader(reader) => reader.reach(reach),
-            User::Writer(writer) => writer.reach(reach),
+            User::Reader(reader) => reader.set_state(state),
+            User::Writer(writer) => writer.set_state(state),
             User::Nobody => {}
         }
     }

@@ -20,9 +20,7 @@ mod dialler;
 mod wire;
 
 pub use check::{ConfigError, Refused};
-pub use config::{
-    Broker, ConnectorConfig, DeadLetter, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT,
-};
+pub use config::{Broker, ConnectorConfig, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT};
 pub use connector::Connector;
 
 pub(crate) use wire::{Fault, Wire};

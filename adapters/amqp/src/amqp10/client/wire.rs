@@ -38,7 +38,7 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// What the broker said about it.
-    const fn error(&self) -> Option<&ErrorBody> {
+    pub(crate) const fn error(&self) -> Option<&ErrorBody> {
         match self {
             Self::Closed(error) | Self::Detached(error) => error.as_ref(),
             Self::Lost | Self::Silent | Self::Broken(_) => None,
@@ -93,6 +93,7 @@ pub(crate) struct Wire {
     /// Our session; answers to requesters have one of their own.
     session: u16,
     attach_timeout: Duration,
+    is_rabbitmq: bool,
     /// Changes when an operator wants another connection.
     anew: watch::Receiver<()>,
 }
@@ -128,11 +129,15 @@ impl Wire {
                 not_secured: None,
                 session: 0,
                 attach_timeout: broker.attach_timeout,
+                is_rabbitmq: false,
                 anew,
             };
             loop {
                 match wire.next().await {
-                    Ok(Event::Opened(_)) => break,
+                    Ok(Event::Opened(open)) => {
+                        wire.is_rabbitmq = open.product.as_deref() == Some("RabbitMQ");
+                        break;
+                    }
                     Ok(_) => {}
                     Err(fault) => {
                         return Err(wire
@@ -153,6 +158,11 @@ impl Wire {
     /// The rules, and what they allow now.
     pub(crate) const fn machine(&mut self) -> &mut Connection {
         &mut self.machine
+    }
+
+    /// Returns whether the broker identified itself as RabbitMQ.
+    pub(crate) const fn is_rabbitmq(&self) -> bool {
+        self.is_rabbitmq
     }
 
     /// Whether what waits for the socket leaves room for a message.
@@ -204,7 +214,6 @@ impl Wire {
     pub(crate) async fn next(&mut self) -> Result<Event, Fault> {
         loop {
             match self.receive()? {
-                Some(Event::Closed(error)) => return Err(Fault::Closed(error)),
                 Some(event) => return Ok(event),
                 None => self.step().await?,
             }
@@ -243,17 +252,19 @@ impl Wire {
         let _: Result<Result<(), Fault>, _> = timeout(FAREWELL, last_words).await;
     }
 
-    fn receive(&mut self) -> Result<Option<Event>, Fault> {
-        let now = Instant::now();
-        let received = self.machine.receive(&mut self.input.bytes, now);
-        received.map_err(Fault::Broken)
+    /// Returns the next event among the bytes that were already read.
+    pub(crate) fn receive(&mut self) -> Result<Option<Event>, Fault> {
+        match self.machine.receive(&mut self.input.bytes, Instant::now()) {
+            Ok(Some(Event::Closed(error))) => Err(Fault::Closed(error)),
+            received => received.map_err(Fault::Broken),
+        }
     }
 
     /// Writes or reads something, or looks at the clock.
     ///
     /// # Cancel safety
     /// Safe.
-    async fn step(&mut self) -> Result<(), Fault> {
+    pub(crate) async fn step(&mut self) -> Result<(), Fault> {
         let waits = self.machine.output().len();
         let due = self.machine.next_deadline();
         let due = due.unwrap_or_else(|| Instant::now() + FAREWELL);

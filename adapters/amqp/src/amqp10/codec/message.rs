@@ -99,7 +99,10 @@ impl Message {
                 let max = MAX_BODY_SECTIONS;
                 return Err(DecodeError::TooMany { got, max });
             }
-            reader.allow(MAX_ENTRIES);
+            reader.allow(match code {
+                0x74 => MAX_PROPERTY_ENTRIES,
+                _ => MAX_ENTRIES,
+            });
             let mut value = || Value::read(&mut reader, 0);
             match code {
                 0x70 => message.header = MessageHeader::read(&mut reader)?,
@@ -176,6 +179,9 @@ const MAX_BODY_SECTIONS: usize = 1024;
 const MAX_SECTION_BYTES: usize = 64 << 10;
 /// Entries of its lists, maps and arrays, with those inside of others. [amqp 10]
 const MAX_ENTRIES: usize = 256;
+/// Entries in the application properties. A property takes at least four bytes, so only the size
+/// of the section limits their number.
+const MAX_PROPERTY_ENTRIES: usize = MAX_SECTION_BYTES / 4;
 /// Largest body of which more is known than its bytes, unless it is one text.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 

@@ -1,7 +1,7 @@
 //! `open` and `close`. [AMQP10 2.7.1] [AMQP10 2.7.9]
 
 use super::error::{DecodeError, ErrorBody};
-use super::reader::Reader;
+use super::reader::{Fields, Reader};
 use super::writer::Writer;
 
 /// The first thing that each side says.
@@ -17,6 +17,8 @@ pub struct Open {
     pub channel_max: u16,
     /// Milliseconds of silence after which it gives us up.
     pub idle_timeout_millis: Option<u32>,
+    /// The `product` connection property of the peer. It is never written.
+    pub product: Option<Box<str>>,
 }
 
 impl Open {
@@ -31,6 +33,7 @@ impl Open {
             max_frame_size: u32::MAX,
             channel_max: u16::MAX,
             idle_timeout_millis: None,
+            product: None,
         }
     }
 
@@ -42,6 +45,7 @@ impl Open {
             max_frame_size: fields.number("max-frame-size")?.unwrap_or(u32::MAX),
             channel_max: fields.number("channel-max")?.unwrap_or(u16::MAX),
             idle_timeout_millis: fields.number("idle-time-out")?,
+            product: product(&mut fields),
         })
     }
 
@@ -54,6 +58,14 @@ impl Open {
             list.uint(self.idle_timeout_millis);
         });
     }
+}
+
+/// Reads the `product` property, which follows two lists of locales and two of capabilities.
+fn product(fields: &mut Fields<'_>) -> Option<Box<str>> {
+    for _ in 0..4 {
+        fields.value().ok()?;
+    }
+    Some(fields.value().ok()?.get("product")?.as_text()?.into())
 }
 
 /// The last thing that each side says.

@@ -197,13 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.login = None;
                     self.logged_in(caller);
                 }
-                settled = poll_settled(&mut self.inlets), if self.inlets.is_some() => {
-                    let mut next = settled;
-                    while let Some(settled) = next {
-                        self.settle(settled);
-                        next = poll_settled(&mut self.inlets).now_or_never().flatten();
-                    }
-                }
+                () = poll_inlets(&mut self.inlets) => self.settle_all(),
                 written = put(&mut self.write, self.connection.output()), if waits > 0 || unflushed => {
                     match written {
                         Ok(1..) => {
@@ -245,7 +239,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if newcomer.is_none() {
             self.host.metrics.sessions.sub(1);
         }
-        self.outs.end(&self.host);
+        // Only a connection that failed can point to a poison message.
+        self.outs.end(
+            match closed {
+                Closed::Client | Closed::Shutdown | Closed::Admin => &Said::Detached,
+                Closed::Lost | Closed::Violation | Closed::Handshake => &Said::Lost,
+            },
+            &self.host,
+        );
         // From here on others may have its links, as far as nothing of them is being written.
         self.openings.end();
         let Self {
@@ -287,8 +288,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Whether everything that was begun is finished.
     fn is_done(&self) -> bool {
-        let unfinished = self.inlets.as_ref().map_or(0, Inlets::unfinished);
-        unfinished == 0 && self.outs.unsettled() == 0
+        self.inlets.as_ref().is_none_or(Inlets::is_idle) && self.outs.unsettled() == 0
     }
 
     /// Begins nothing any more: what no route has taken is its sender's again.
@@ -296,7 +296,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.stops = true;
         self.connection.stop();
         if let Some(inlets) = &mut self.inlets {
-            inlets.give_back();
+            inlets.recall();
         }
     }
 
@@ -307,12 +307,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     fn next_deadline(&self, stopping: Option<Instant>) -> Instant {
-        let inlets = self.inlets.as_ref().and_then(Inlets::next_deadline);
         let stopping = stopping.filter(|_| !self.connection.is_over());
         let connection = self.connection.next_deadline();
         [
             self.open_until,
-            inlets,
             stopping,
             connection,
             self.stalled_until(),
@@ -347,9 +345,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if let Err(violation) = self.connection.check_time(now) {
             debug!(%violation, "client timed out");
             self.closed.get_or_insert(Closed::Violation);
-        }
-        if let Some(inlets) = &mut self.inlets {
-            inlets.check_time(now);
         }
         None
     }
@@ -405,15 +400,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             // Looked at before every wait. And sessions are the clients' own here.
             Event::Credit(_) | Event::Left => {}
             Event::Settled(link, id, state) => {
-                let said = Said::of(state.as_ref());
-                self.outs.settled(link, id, said, &self.host);
+                self.outs
+                    .settled(link, id, &Said::Settled(state), &self.host);
             }
             Event::Detached(link) => {
                 let ended = self.connection.is_ended(link);
                 self.openings.close(link, ended);
                 self.others.remove(&link);
                 if self.outs.has(link) {
-                    self.outs.detach(link, ended, &self.host);
+                    self.outs.detach(link, ended, &Said::Detached, &self.host);
                 } else if let Some(inlets) = &mut self.inlets {
                     inlets.detach(link);
                 }
@@ -422,6 +417,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 debug!(?error, "client closed the connection");
                 self.closed.get_or_insert(Closed::Client);
             }
+        }
+    }
+
+    fn settle_all(&mut self) {
+        while let Some(settled) = self.inlets.as_mut().and_then(Inlets::next_settled) {
+            self.settle(settled);
+        }
+        if let Some(inlets) = &mut self.inlets {
+            inlets.update_credit(&mut self.connection);
         }
     }
 
@@ -441,9 +445,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         metrics
             .released
             .add(u64::from(state == DeliveryState::Released));
-        if let Some(link) = link {
-            self.connection.settle(link, &delivery, state);
-        }
+        self.connection.settle(link, &delivery, state);
     }
 }
 
@@ -476,9 +478,9 @@ async fn poll_login(login: &mut Option<BoxFuture<'static, Option<Caller>>>) -> O
     }
 }
 
-async fn poll_settled(inlets: &mut Option<Inlets>) -> Option<Settled> {
+async fn poll_inlets(inlets: &mut Option<Inlets>) {
     match inlets {
-        Some(inlets) => poll_fn(|cx| inlets.poll_settled(cx)).await,
+        Some(inlets) => poll_fn(|cx| inlets.poll(cx)).await,
         None => pending().await,
     }
 }

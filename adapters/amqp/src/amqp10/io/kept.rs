@@ -86,21 +86,23 @@ impl Kept {
         found: Vec<Found>,
         earlier: Earlier<'_>,
         number: u64,
-        mut settled: impl FnMut(Owed, Said),
+        mut settled: impl FnMut(Owed, &Said),
     ) -> (Self, Unsettled) {
         let theirs = earlier.unsettled.map(known);
         let mut ready = VecDeque::new();
         let mut ours = Vec::new();
         for found in found {
             let name = name(found.number);
-            let owed = outlet.found(found);
+            let Some(owed) = outlet.found(found) else {
+                continue;
+            };
             ours.push((Value::Binary(name.clone()), Value::Null));
             let known = theirs.as_ref().and_then(|it| it.get(&name));
             let resumed = known.is_some();
             let tag = Tag { name, resumed };
             match known {
                 Some(Some(said)) => {
-                    settled(owed, *said);
+                    settled(owed, said);
                     ready.push_back(Ready::Over(tag));
                 }
                 // Silence in half a map says nothing: it stays where it is until the client says the rest.
@@ -214,5 +216,5 @@ fn said(state: &Value) -> Option<Said> {
         },
         _ => return None,
     };
-    Some(Said::of(Some(&state)))
+    Some(Said::Settled(Some(state)))
 }

@@ -1,7 +1,7 @@
 //! Sockets of clients: accept, TLS, login, and the loop of one connection. Floor 4.
 //!
 //! ```text
-//! in:   Driver::receive ─> Inlets::offer ─> advance ─> the route ─> land ─> Driver::settle
+//! in:   Driver::receive ─> Inlets::offer ─> the route ─> Inlets::poll ─> Driver::settle
 //! out:  the route ─> Outflow ─> Outs::poll_next ─> send ─> the client ─> Outs::settled
 //! ```
 //!

@@ -4,16 +4,17 @@ mod durable;
 mod streams;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
 use weida_bridge::roster::Load;
-use weida_bridge::{BoxFuture, Envelope, Outcome, Refusal};
+use weida_bridge::{BoxFuture, Outcome, Refusal};
 
 use self::streams::{Steps, Streams};
 use super::host::Host;
@@ -21,7 +22,7 @@ use super::kept::{Earlier, Kept, Ready, Unsettled, Written};
 use super::opening::Opened;
 use crate::amqp10::config::HELD_BYTES;
 use crate::amqp10::state::{Connection, LinkId};
-use crate::bridge::{Budget, Copies, Outflow, Owed, Questions, Said};
+use crate::bridge::{Budget, Copies, Outflow, Owed, Said};
 
 /// Answers that wait for credit on one link.
 const MAX_REPLIES: usize = 1024;
@@ -49,10 +50,13 @@ enum Feed {
     /// The same, and what the client has not settled waits for it.
     Keep(Box<Kept>),
     /// Each goes to all who want messages of its subject.
-    Copy(Arc<Outflow>, Copies, Option<Box<str>>),
+    Copy(Arc<Outflow>, Copies),
     /// Answers to this address of the same client.
     Replies(Box<str>),
 }
+
+/// Unsettled messages by link and delivery ID.
+type InFlight = BTreeMap<(LinkId, u32), (Arc<Outflow>, Owed)>;
 
 /// The links of one client that take messages.
 pub(super) struct Outs {
@@ -62,9 +66,12 @@ pub(super) struct Outs {
     /// Addresses of answers.
     replies: HashMap<Box<str>, LinkId>,
     /// Messages without an outcome.
-    owed: HashMap<(LinkId, u32), (Arc<Outflow>, Owed)>,
-    /// Theirs, and those of messages on their way to the disk and back.
+    owed: InFlight,
+    /// Bytes of messages that are in the store or being written to it. The others count toward
+    /// their route's buffer.
     owed_bytes: usize,
+    /// The link that got the last message. The links take turns.
+    last: Option<LinkId>,
     /// Copies and answers that wait for credit.
     budget: Arc<Budget>,
     /// In their order, which is the order of the route.
@@ -82,12 +89,16 @@ struct Out {
     open: bool,
     /// Its route may give it another one.
     pulls: bool,
+    credit: u32,
     waiting: VecDeque<Bytes>,
 }
 
 impl Out {
-    fn look(&mut self, link: LinkId, connection: &Connection, has_room: bool) {
+    fn look(&mut self, link: LinkId, connection: &Connection, owed: &InFlight, owed_bytes: usize) {
+        // A link that holds no stored message is not held up by those that do.
+        let has_room = owed_bytes < HELD_BYTES || !self.holds_stored(link, owed);
         let credit = connection.credit(link);
+        self.credit = credit;
         // A message that cannot go now need not wait in one piece for each link.
         let takes = credit > 0 && connection.is_open(link);
         (self.open, self.pulls) = match &self.feed {
@@ -99,6 +110,42 @@ impl Out {
         };
     }
 
+    fn poll_next(
+        &mut self,
+        link: LinkId,
+        client: u64,
+        budget: &Budget,
+        cx: &mut Context<'_>,
+    ) -> Poll<Next> {
+        if !(self.open || self.pulls) {
+            return Poll::Pending;
+        }
+        let outlet = match &mut self.feed {
+            Feed::Move(outlet) => outlet,
+            Feed::Keep(_) if self.open => return Poll::Ready(Next::Kept(link)),
+            Feed::Keep(kept) => &mut kept.outlet,
+            Feed::Copy(_, copies) => {
+                let copy = ready!(copies.poll_next(cx));
+                return copy.map_or(Poll::Pending, |copy| Poll::Ready(Next::Copied(link, copy)));
+            }
+            Feed::Replies(_) => {
+                let Some(message) = self.waiting.pop_front() else {
+                    return Poll::Pending;
+                };
+                budget.free(message.len());
+                return Poll::Ready(Next::Reply(link, message));
+            }
+        };
+        let owed = ready!(outlet.poll_next(client, self.credit, cx));
+        Poll::Ready(Next::Moved(link, Arc::clone(outlet), owed))
+    }
+
+    fn holds_stored(&self, link: LinkId, owed: &InFlight) -> bool {
+        let mut unsettled = owed.range((link, 0)..=(link, u32::MAX));
+        matches!(&self.feed, Feed::Keep(kept) if kept.writing + kept.ready.len() > 0)
+            || unsettled.any(|(_, (_, owed))| owed.is_kept())
+    }
+
     fn is_writing(&self) -> bool {
         matches!(&self.feed, Feed::Keep(kept) if kept.writing > 0)
     }
@@ -106,10 +153,10 @@ impl Out {
 
 /// What goes out next.
 pub(super) enum Next {
-    Moved(LinkId, Arc<Outflow>, Box<Owed>),
+    Moved(LinkId, Arc<Outflow>, Owed),
     /// One that is written down already.
     Kept(LinkId),
-    Copied(LinkId, Arc<Outflow>, Arc<Envelope>),
+    Copied(LinkId, Arc<Owed>),
     Reply(LinkId, Bytes),
     /// More of messages that are begun.
     Steps(Steps),
@@ -125,8 +172,9 @@ impl Outs {
             client: NEXT.fetch_add(1, Relaxed),
             links: BTreeMap::new(),
             replies: HashMap::new(),
-            owed: HashMap::new(),
+            owed: BTreeMap::new(),
             owed_bytes: 0,
+            last: None,
             budget: Arc::default(),
             writes: FuturesOrdered::new(),
             leaving: Vec::new(),
@@ -140,6 +188,7 @@ impl Outs {
             feed,
             open: false,
             pulls: false,
+            credit: 0,
             waiting: VecDeque::new(),
         };
         self.links.insert(link, out);
@@ -160,19 +209,19 @@ impl Outs {
         earlier: Earlier<'_>,
         host: &Host,
     ) -> Unsettled {
-        let copies = outlet.attach(&self.budget);
+        let copies = outlet.attach(self.client, topics, &self.budget);
         let Opened { attachment, kept } = opened;
         let Some((lease, found)) = kept else {
             let feed = match copies {
                 None => Feed::Move(outlet),
-                Some(copies) => Feed::Copy(outlet, copies, topics),
+                Some(copies) => Feed::Copy(outlet, copies),
             };
             self.insert(link, feed);
             return Unsettled::default();
         };
         self.next += 1;
         let (client, kept_by) = (self.client, (lease, attachment));
-        let settled = |owed, said| outlet.settled(owed, said, client, &host.metrics);
+        let settled = |owed, said: &Said| outlet.settled(owed, said, client, &host.metrics);
         let (kept, unsettled) = Kept::new(
             Arc::clone(&outlet),
             kept_by,
@@ -193,37 +242,33 @@ impl Outs {
 
     /// The link is gone. What it had without an outcome goes to another client, unless it waits for this one to come back. `ended`:
     /// its client does not.
-    pub(super) fn detach(&mut self, link: LinkId, ended: bool, host: &Host) {
+    pub(super) fn detach(&mut self, link: LinkId, ended: bool, said: &Said, host: &Host) {
         let Some(out) = self.links.remove(&link) else {
             return;
         };
         self.streams.detach(link);
         let waits = matches!(out.feed, Feed::Keep(_)) && !ended;
-        let gone: Vec<_> = self
-            .owed
-            .keys()
-            .filter(|(it, _)| *it == link)
-            .copied()
-            .collect();
+        let gone = self.owed.range((link, 0)..=(link, u32::MAX));
+        let gone = Vec::from_iter(gone.map(|(key, _)| *key));
         for key in gone {
             let taken = self.take_owed(key);
             if let Some((outlet, owed)) = taken.filter(|_| !waits) {
-                outlet.settled(owed, Said::Failed, self.client, &host.metrics);
+                outlet.settled(owed, said, self.client, &host.metrics);
             }
         }
         match out.feed {
-            Feed::Move(outlet) | Feed::Copy(outlet, ..) => outlet.detach(),
+            Feed::Move(outlet) | Feed::Copy(outlet, ..) => outlet.detach(self.client),
             Feed::Keep(mut kept) => {
-                kept.outlet.detach();
                 for ready in std::mem::take(&mut kept.ready) {
                     self.owed_bytes -= ready.bytes();
                     if let Ready::Message(owed, _) = ready
                         && ended
                     {
                         let outlet = &kept.outlet;
-                        outlet.settled(*owed, Said::Unsent, self.client, &host.metrics);
+                        outlet.settled(*owed, &Said::Unsent, self.client, &host.metrics);
                     }
                 }
+                kept.outlet.detach(self.client);
                 match (kept.writing, ended) {
                     (0, true) => kept.end(),
                     (0, false) => {}
@@ -241,10 +286,10 @@ impl Outs {
     }
 
     /// Every link is gone.
-    pub(super) fn end(&mut self, host: &Host) {
+    pub(super) fn end(&mut self, said: &Said, host: &Host) {
         let links: Vec<LinkId> = self.links.keys().copied().collect();
         for link in links {
-            self.detach(link, false, host);
+            self.detach(link, false, said, host);
         }
     }
 
@@ -266,9 +311,8 @@ impl Outs {
     }
 
     fn look(&mut self, connection: &Connection) {
-        let has_room = self.owed_bytes < HELD_BYTES;
         for (link, out) in &mut self.links {
-            out.look(*link, connection, has_room);
+            out.look(*link, connection, &self.owed, self.owed_bytes);
         }
     }
 
@@ -300,36 +344,15 @@ impl Outs {
         if sends != Sends::Anything {
             return Poll::Pending;
         }
-        for (link, out) in &mut self.links {
-            if !(out.open || out.pulls) {
-                continue;
-            }
-            match &mut out.feed {
-                Feed::Move(outlet) => {
-                    if let Poll::Ready(owed) = outlet.poll_next(self.client, cx) {
-                        let owed = Box::new(owed);
-                        return Poll::Ready(Next::Moved(*link, Arc::clone(outlet), owed));
-                    }
-                }
-                Feed::Keep(_) if out.open => return Poll::Ready(Next::Kept(*link)),
-                Feed::Keep(kept) => {
-                    if let Poll::Ready(owed) = kept.outlet.poll_next(self.client, cx) {
-                        let (outlet, owed) = (Arc::clone(&kept.outlet), Box::new(owed));
-                        return Poll::Ready(Next::Moved(*link, outlet, owed));
-                    }
-                }
-                Feed::Copy(outlet, copies, topics) => {
-                    while let Poll::Ready(Some(envelope)) = copies.poll_next(cx) {
-                        if outlet.is_about(&envelope, topics.as_deref()) {
-                            return Poll::Ready(Next::Copied(*link, Arc::clone(outlet), envelope));
-                        }
-                    }
-                }
-                Feed::Replies(_) => {
-                    if let Some(message) = out.waiting.pop_front() {
-                        self.budget.free(message.len());
-                        return Poll::Ready(Next::Reply(*link, message));
-                    }
+        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let before = self
+            .last
+            .map(|last| (Bound::Unbounded, Bound::Included(last)));
+        for range in std::iter::once((after, Bound::Unbounded)).chain(before) {
+            for (link, out) in self.links.range_mut(range) {
+                if let Poll::Ready(next) = out.poll_next(*link, self.client, &self.budget, cx) {
+                    self.last = Some(*link);
+                    return Poll::Ready(next);
                 }
             }
         }
@@ -354,9 +377,9 @@ impl Outs {
                 }
                 link
             }
-            Next::Copied(link, outlet, envelope) => {
-                let message = outlet.spell(&envelope, 0, now);
-                let sent = message.ok().and_then(|it| connection.send(link, it, true));
+            Next::Copied(link, copy) => {
+                let message = Outflow::encode(&copy, now);
+                let sent = message.and_then(|it| connection.send(link, it, true));
                 let counter = match sent {
                     Some(_) => &host.metrics.sent,
                     None => &host.metrics.copies_dropped,
@@ -372,20 +395,23 @@ impl Outs {
                 match self.links.get_mut(&link).map(|out| &mut out.feed) {
                     // What is not whole can't be written down.
                     Some(Feed::Keep(_)) if owed.envelope.body.is_some() => {
-                        outlet.end(*owed, Outcome::Refused(Refusal::TooLarge));
+                        let what = "a durable link cannot take a streamed body";
+                        outlet.fail(owed, Outcome::Refused(Refusal::TooLarge), what);
                     }
                     Some(Feed::Keep(kept)) => {
                         self.owed_bytes += owed.bytes();
-                        self.writes.push_back(kept.write(link, *owed));
+                        self.writes.push_back(kept.write(link, owed));
                     }
-                    _ => self.send_moved(link, outlet, *owed, connection, host),
+                    _ => self.send_moved(link, outlet, owed, connection, host, now),
                 }
                 link
             }
         };
-        let has_room = self.owed_bytes < HELD_BYTES;
-        if let Some(out) = self.links.get_mut(&link) {
-            out.look(link, connection, has_room);
+        if !connection.is_open(link) {
+            // The other links of the session must not take messages that cannot be sent.
+            self.look(connection);
+        } else if let Some(out) = self.links.get_mut(&link) {
+            out.look(link, connection, &self.owed, self.owed_bytes);
         }
     }
 
@@ -393,50 +419,38 @@ impl Outs {
         &mut self,
         link: LinkId,
         outlet: Arc<Outflow>,
-        owed: Owed,
+        mut owed: Owed,
         connection: &mut Connection,
         host: &Host,
+        now: Instant,
     ) {
         if let Some(body) = owed.envelope.body.clone() {
             return self.begin_stream(link, (outlet, owed, &body), connection, host);
         }
-        let on_sent = outlet.on_sent();
-        let mut owed = owed;
-        let name = owed.asks().then(Questions::name);
-        let encoded = match &name {
-            None => outlet.encode(&owed, Instant::now()),
-            Some(name) => {
-                let answers = (host.questions.address(), &**name);
-                outlet.encode_request(&owed, answers, Instant::now())
-            }
+        let requests = (&host.questions, host.config.max_message_bytes);
+        let encoded = match outlet.asks() {
+            true => outlet.encode_request(&mut owed, requests, now),
+            false => Outflow::encode(&owed, now),
         };
-        match encoded {
-            Err(outcome) => outlet.end(owed, outcome),
-            Ok(message) if !connection.fits(link, message.len()) => {
-                outlet.end(owed, Outcome::Refused(Refusal::TooLarge));
-            }
-            Ok(message) => match connection.send(link, message, on_sent) {
-                Some(id) => {
-                    host.metrics.sent.add(1);
-                    if on_sent {
-                        outlet.end(owed, SENT);
-                    } else {
-                        if let Some(name) = name {
-                            let most = host.config.max_message_bytes;
-                            owed.ask(&host.questions, name, most);
-                        }
-                        self.owed_bytes += owed.bytes();
-                        self.owed.insert((link, id), (outlet, owed));
-                    }
-                }
-                // Its credit is gone meanwhile: another client has it.
-                None => outlet.settled(owed, Said::Unsent, self.client, &host.metrics),
-            },
+        let Some(message) = encoded else {
+            return outlet.finish(owed, Outcome::Expired);
+        };
+        if !connection.fits(link, message.len()) {
+            return outlet.too_large(owed, message.len());
         }
+        let Some(id) = connection.send(link, message, outlet.on_sent()) else {
+            return outlet.settled(owed, &Said::Unsent, self.client, &host.metrics);
+        };
+        host.metrics.sent.add(1);
+        if outlet.on_sent() {
+            return outlet.finish(owed, SENT);
+        }
+        self.owed_bytes += owed.kept_bytes();
+        self.owed.insert((link, id), (outlet, owed));
     }
 
     /// A client says what became of a message.
-    pub(super) fn settled(&mut self, link: LinkId, id: u32, said: Said, host: &Host) {
+    pub(super) fn settled(&mut self, link: LinkId, id: u32, said: &Said, host: &Host) {
         self.streams.settled(link, id, said);
         if let Some((outlet, owed)) = self.take_owed((link, id)) {
             outlet.settled(owed, said, self.client, &host.metrics);
@@ -445,7 +459,7 @@ impl Outs {
 
     fn take_owed(&mut self, key: (LinkId, u32)) -> Option<(Arc<Outflow>, Owed)> {
         let taken = self.owed.remove(&key)?;
-        self.owed_bytes -= taken.1.bytes();
+        self.owed_bytes -= taken.1.kept_bytes();
         Some(taken)
     }
 
@@ -458,11 +472,13 @@ impl Outs {
     /// What operators are shown. Nothing waits for one client: it waits at its address.
     pub(super) fn load(&self) -> Load {
         let unsettled = self.unsettled();
+        let from_routes = self.owed.values().filter(|(_, owed)| !owed.is_kept());
         Load {
             filters: self.links.len(),
             in_flight: unsettled,
             queued: unsettled,
-            queued_bytes: self.owed_bytes,
+            queued_bytes: self.owed_bytes
+                + from_routes.map(|(_, owed)| owed.bytes()).sum::<usize>(),
         }
     }
 

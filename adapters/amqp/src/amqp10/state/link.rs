@@ -110,6 +110,8 @@ pub(super) struct Incoming {
     window: u32,
     /// No more messages are wanted; those that were on their way still come.
     stopped: bool,
+    /// Like `stopped`, but only until the route takes messages again.
+    pub(super) paused: bool,
     max_message_bytes: usize,
     unsettled_only: bool,
     partial: Option<Partial>,
@@ -162,6 +164,7 @@ impl Incoming {
             held: 0,
             window: accepted.credit,
             stopped: false,
+            paused: false,
             max_message_bytes: accepted.max_message_bytes,
             unsettled_only: accepted.unsettled_only,
             partial: None,
@@ -311,7 +314,7 @@ impl Incoming {
 
     /// What the client is told that it may still send.
     pub(super) const fn granted(&self) -> u32 {
-        match self.stopped {
+        match self.stopped || self.paused {
             true => 0,
             false => self.credit,
         }
@@ -324,7 +327,7 @@ impl Incoming {
 
     /// Grants the places that are free; true when enough are to say so.
     pub(super) fn renew(&mut self) -> bool {
-        if self.stopped {
+        if self.stopped || self.paused {
             return false;
         }
         let free = self.window.saturating_sub(self.held);

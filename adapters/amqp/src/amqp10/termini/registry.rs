@@ -123,6 +123,7 @@ pub(crate) struct Found {
     pub(crate) number: u64,
     pub(crate) row: Row,
     pub(crate) envelope: Envelope,
+    pub(crate) subject: Option<String>,
     /// Attempts of clients that failed, and how often it came back.
     pub(crate) attempts: (u32, u32),
 }
@@ -282,7 +283,8 @@ impl Termini {
                 continue;
             }
             match (rows::number(&key), rows::open::<MessageRow>(&key, &value)) {
-                (Some(number), Ok(message)) => {
+                (Some(number), Ok(mut message)) => {
+                    let subject = message.subject.take();
                     let place = (message.listener.clone(), message.address.clone());
                     let attempts = (message.failed, message.returns);
                     let bytes = value.len() as u64;
@@ -291,6 +293,7 @@ impl Termini {
                             number,
                             row: self.shelf.take(key, Arc::new(place), bytes),
                             envelope,
+                            subject,
                             attempts,
                         }),
                         None => self.set_aside(key, value),

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weida_bridge::store::{KeyRange, key_hash, record};
 use weida_bridge::{
-    Envelope, GatewayId, MessageId, Meta, Principal, RouteId, StoreError, Trace, Via,
+    Envelope, GatewayId, HeaderType, MessageId, Meta, Principal, StoreError, Topic, Trace, Via,
+    WEIDA,
 };
-use weida_core::Topic;
 
 use crate::amqp10::codec::Role;
 
@@ -153,8 +153,12 @@ pub(crate) struct MessageRow {
     pub(super) listener: Box<str>,
     #[serde(rename = "a")]
     pub(super) address: Box<str>,
+    /// In weida syntax.
     #[serde(rename = "t")]
     topic: String,
+    /// The subject to send it with. Version 0.2 did not store one.
+    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
+    pub(super) subject: Option<String>,
     #[serde(rename = "p")]
     payload: Bytes,
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
@@ -166,6 +170,9 @@ pub(crate) struct MessageRow {
     expires_at: Option<u64>,
     #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
     meta: Vec<(Box<str>, Box<str>)>,
+    /// The type code of each header. Version 0.2 stored types as headers.
+    #[serde(rename = "y", default, skip_serializing_if = "Vec::is_empty")]
+    meta_types: Vec<u8>,
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
     via: Vec<[u8; 8]>,
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
@@ -181,13 +188,21 @@ pub(crate) struct MessageRow {
 
 impl MessageRow {
     /// `place` is the listener and the address; `attempts` those that failed, and how often it came back.
-    pub(crate) fn new(envelope: &Envelope, place: (&str, &str), attempts: (u32, u32)) -> Self {
+    pub(crate) fn new(
+        envelope: &Envelope,
+        subject: &str,
+        place: (&str, &str),
+        attempts: (u32, u32),
+    ) -> Self {
         let trace = envelope.trace.as_ref();
         let meta = envelope.meta.iter();
+        let types = envelope.meta.iter_typed();
+        let topic = envelope.topic.to_syntax(&WEIDA.unbounded());
         Self {
             listener: place.0.into(),
             address: place.1.into(),
-            topic: envelope.topic.as_str().to_owned(),
+            topic: topic.unwrap_or_else(|_| envelope.topic.as_str().to_owned()),
+            subject: Some(subject.to_owned()),
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
             trace: trace.map(|it| (it.parent.clone(), it.state.clone())),
@@ -198,6 +213,7 @@ impl MessageRow {
             meta: meta
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
+            meta_types: types.map(|(.., value_type)| value_type.code()).collect(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             peer: envelope.peer_text().map(|text| text.as_ref().into()),
             id: envelope.id.into_parts(),
@@ -206,12 +222,14 @@ impl MessageRow {
         }
     }
 
-    /// The message again, for a route that is still to be named; `None` when a field is nothing that this release could have written.
+    /// The message again; `None` when a field is nothing that this release could have written.
     pub(super) fn into_envelope(self) -> Option<Envelope> {
         let now = Instant::now();
         let mut meta = Meta::new();
+        let mut types = self.meta_types.into_iter().map(HeaderType::from_code);
         for (name, value) in self.meta {
-            meta.push(name, value).ok()?;
+            meta.push_typed(name, value, types.next().unwrap_or_default())
+                .ok()?;
         }
         let trace = self.trace;
         Some(Envelope {
@@ -226,14 +244,8 @@ impl MessageRow {
             via: Via::claimed(self.via.into_iter().map(GatewayId)),
             peer_was: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
-            source_repeats: true,
-            attempt: self.failed,
-            ..Envelope::new(
-                RouteId::new("amqp"),
-                Topic::new(self.topic).ok()?,
-                self.payload,
-                now,
-            )
+            redeliverable: true,
+            ..Envelope::new(Topic::new(&WEIDA, self.topic), self.payload, now)
         })
     }
 }
@@ -259,17 +271,21 @@ mod tests {
     #[test]
     fn a_message_comes_back_from_its_row() {
         let payload = Bytes::from_static(b"\x00x");
-        let topic = Topic::new("a.b").unwrap();
+        let topic = Topic::new(&WEIDA, "a.b");
         let now = Instant::now();
-        let mut before = Envelope::new(RouteId::new("r"), topic, payload, now);
+        let mut before = Envelope::new(topic, payload, now);
         before.content_type = Some("text/plain".into());
         before.meta.push("site", "1").unwrap();
+        before
+            .meta
+            .push_typed("n", "2", HeaderType::from_code(b'I'))
+            .unwrap();
         before.via.push(GatewayId([3; 8])).unwrap();
         before.peer_was = Some("sha256:00".into());
         before.expires_at = Some(now + Duration::from_secs(60));
         let id = TerminusId::random();
         let key = id.message(7);
-        let row = MessageRow::new(&before, ("amqp", "/out"), (2, 3));
+        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (2, 3));
         let read: MessageRow = open(&key, &seal(&key, &row)).unwrap();
         assert_eq!((read.failed, read.returns), (2, 3));
         let after = read.into_envelope().unwrap();
@@ -288,6 +304,33 @@ mod tests {
             (Some(id), Some(7))
         );
         assert!(id.messages().contains(&key));
+    }
+
+    #[test]
+    fn row_without_subject_and_header_types_loads() {
+        use ciborium::Value::{Array, Bytes as Octets};
+        let fields: [(&str, ciborium::Value); 8] = [
+            ("l", "amqp".into()),
+            ("a", "out".into()),
+            ("t", "a.b".into()),
+            ("p", Octets(b"x".to_vec())),
+            ("m", Array(vec![Array(vec!["site".into(), "1".into()])])),
+            ("n", Array(vec![1.into(), 2.into()])),
+            ("f", 0.into()),
+            ("r", 0.into()),
+        ];
+        let key = TerminusId::random().message(7);
+        let value = seal(&key, &std::collections::BTreeMap::from(fields));
+        let row: MessageRow = open(&key, &value).unwrap();
+        assert_eq!(row.subject, None);
+        let envelope = row.into_envelope().unwrap();
+        assert_eq!(envelope.topic, Topic::new(&WEIDA, "a.b"));
+        assert!(
+            envelope
+                .meta
+                .iter_typed()
+                .eq([("site", "1", HeaderType::TEXT)])
+        );
     }
 
     /// The same claims of two principals are two links. [amqp 21 B-9]

@@ -62,11 +62,6 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// What it takes on the disk.
-    pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Nobody needs the message any more.
     pub(crate) fn forget(mut self) {
         self.is_over = true;

@@ -8,8 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::store::KeyRange;
-use weida_bridge::{Envelope, MemoryStore, Principal, RouteId, Store};
-use weida_core::Topic;
+use weida_bridge::{Envelope, MemoryStore, Principal, Store, Topic};
 
 use super::registry::{Asked, Found, Lease, Termini, Unkept};
 use super::rows::{LinkKey, MessageRow, all_termini};
@@ -84,8 +83,8 @@ fn store() -> Arc<MemoryStore> {
 
 fn message(payload: &'static str) -> impl FnOnce((&str, &str)) -> MessageRow {
     let payload = Bytes::from_static(payload.as_bytes());
-    let envelope = Envelope::new(RouteId::new("r"), Topic::default(), payload, Instant::now());
-    move |place| MessageRow::new(&envelope, place, (0, 0))
+    let envelope = Envelope::new(Topic::default(), payload, Instant::now());
+    move |place| MessageRow::new(&envelope, "", place, (0, 0))
 }
 
 fn payloads<'a>(found: impl IntoIterator<Item = &'a Found>) -> Vec<Bytes> {

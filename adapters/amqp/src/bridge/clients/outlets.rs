@@ -1,8 +1,13 @@
-//! Messages of routes to the clients that read their addresses. [amqp 5.3]
+//! The sink for an address of the listener.
 //!
-//! A pulled message goes to one client, the next free one; what it gives back goes to another. A subscribed one goes to every
-//! client that is there, and whoever is slow misses it.
+//! On a queue-like address each message goes to one receiver that has credit. A message that comes
+//! back is returned to its route, which retries it in order. Only two kinds of messages wait here:
+//! those in the store of durable links, which the route has released, and those that one client
+//! declined as `undeliverable-here` while another may still take them.
+//!
+//! On a fan-out address every receiver gets a copy, and a receiver that is too slow misses it.
 
+mod fan_out;
 mod kept;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,110 +18,123 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::Stream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 use weida_bridge::body::{Body, Length};
 use weida_bridge::{
-    AckOn, Captures, Deliveries, Direction, DropCause, Envelope, Fabric, FabricError, NameError,
-    Outcome, Pattern, Reach, Refusal, WEIDA,
+    AckOn, Completer, ConnectionState, Delivery, DropCause, Fabric, FabricError, Outcome, Refusal,
+    ReservedNames, SinkHandle,
 };
 
 use super::copies::{Budget, Copier, Copies, copies};
-use super::owed::{Owed, Said};
+use super::owed::{Owed, Owner, Said};
+use super::questions::Questions;
 use crate::amqp10::ListenerMetrics;
-use crate::amqp10::codec::{Message, Value, encode_data_head};
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, encode_data_head};
 use crate::amqp10::config::{EgressRoute, HELD_BYTES};
-use crate::bridge::message::of_envelope;
-use crate::bridge::names::AMQP;
+use crate::amqp10::termini::Row;
+use crate::bridge::message::{allow_long_subjects, describe, encoded, is_sent_once, of_envelope};
 
-/// First and longest wait of a message that comes back again and again.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
-/// Messages out of our store that nobody takes, and that their route has not looked after yet. Beyond that the route gives nothing.
+/// Maximum number of messages taken from the route at once.
+const BATCH: usize = 32;
+/// The first and the longest delay of a stored message that receivers keep returning.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// Number of stored messages waiting to be dead-lettered at which the address takes no new ones.
 const MAX_DEAD: usize = 64;
-/// Messages out of our store that came back and that nobody has taken again, and their bytes. The next one may exceed them; beyond that
-/// the route gives nothing. Its source is done with these, so nothing else would hold it back.
+/// Number and bytes of returned, stored messages at which the address takes no new ones. The route
+/// has released them, so nothing else applies backpressure.
 const MAX_RETURNED: usize = 2048;
-const MAX_RETURNED_BYTES: u64 = 2 * HELD_BYTES as u64;
+const MAX_RETURNED_BYTES: usize = 2 * HELD_BYTES;
 
-/// One address that clients read.
+/// One address that clients receive from.
 pub(crate) struct Outflow {
     pub(crate) config: EgressRoute,
-    fabric: Arc<dyn Fabric>,
+    completer: Completer,
     queue: Mutex<Queue>,
-    /// Connections whose links are empty.
+    /// Connections that have credit and wait for a message.
     waiting: Arc<Waiting>,
-    /// Clients that get copies.
+    /// The receivers of a fan-out address.
     copies: Mutex<Vec<Copier>>,
-    /// A message that had come back is gone.
+    /// Notified when a returned message is taken.
     taken: Notify,
-    /// One is dead.
+    /// Notified when a stored message is to be dead-lettered.
     died: Notify,
 }
 
 struct Queue {
-    deliveries: Deliveries,
-    /// Given back by a client, for the next one, each from its time on.
+    sink: SinkHandle,
+    /// The rest of the last batch from the route.
+    unsent: VecDeque<Delivery>,
+    /// Returned messages, by when they may be sent again and then in order of their return.
     returned: BTreeMap<(Instant, u64), Owed>,
-    /// How many of them our store has, and their bytes there.
-    kept: (usize, u64),
-    next: u64,
-    /// What the store has and nobody takes, for the route's rule.
-    dead: VecDeque<(Owed, DropCause)>,
-    /// Wakes everybody for the first of them.
+    returned_bytes: usize,
+    next_return: u64,
+    /// Stored messages to dead-letter, with the cause and reason.
+    dead: VecDeque<(Owed, DropCause, String)>,
+    /// Fires when the next returned message is due.
     alarm: Option<Pin<Box<Sleep>>>,
-    readers: usize,
-    ended: bool,
+    /// The client of each attached link.
+    receivers: Vec<u64>,
 }
 
 impl Queue {
-    /// Whether so much of our store waits for a client that nothing new is taken from the route.
-    const fn is_full(&self) -> bool {
-        self.kept.0 >= MAX_RETURNED || self.kept.1 >= MAX_RETURNED_BYTES
+    fn is_full(&self) -> bool {
+        self.returned.len() >= MAX_RETURNED
+            || self.returned_bytes >= MAX_RETURNED_BYTES
+            || self.dead.len() >= MAX_DEAD
     }
 
-    /// A message is for the next client, from then on.
-    fn put_back(&mut self, owed: Owed, from: Instant) {
-        if let Some(bytes) = owed.kept_bytes() {
-            self.kept = (self.kept.0 + 1, self.kept.1 + bytes);
-        }
-        self.returned.insert((from, self.next), owed);
-        self.next += 1;
+    fn put_back(&mut self, owed: Owed, due: Instant) {
+        self.returned_bytes += owed.kept_bytes();
+        self.returned.insert((due, self.next_return), owed);
+        self.next_return += 1;
     }
 
-    /// The first message that came back for this client, and otherwise when to look again. One that waited for too long for somebody
-    /// who wants it comes out as well.
-    fn take_back(&mut self, client: u64, now: Instant) -> Result<Owed, Option<Instant>> {
-        let mut next: Option<Instant> = None;
-        let mut earlier = |at: Instant| next = Some(next.map_or(at, |next| next.min(at)));
-        let mut found = None;
-        for (key, owed) in &self.returned {
-            if key.0 > now {
-                earlier(key.0);
-                break;
+    /// Takes the first returned message that `client` may have, or registers for the next one.
+    fn poll_returned(&mut self, client: u64, cx: &mut Context<'_>) -> Poll<Owed> {
+        let mut returned = self.returned.iter();
+        let first = returned.find(|(_, owed)| !owed.declined_by.contains(&client));
+        let Some((&key, _)) = first else {
+            return Poll::Pending;
+        };
+        if key.0 > Instant::now() {
+            // Another client may be waiting for an earlier alarm.
+            let is_set = |alarm: &Pin<Box<Sleep>>| {
+                alarm.deadline() <= key.0 && alarm.deadline() > Instant::now()
+            };
+            let alarm = self.alarm.take().filter(is_set);
+            let alarm = self
+                .alarm
+                .insert(alarm.unwrap_or_else(|| Box::pin(sleep_until(key.0))));
+            if alarm.as_mut().poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
             }
-            let until = owed.waits_until();
-            if owed.is_for(client) || until.is_some_and(|until| until <= now) {
-                found = Some(*key);
-                break;
-            }
-            until.into_iter().for_each(&mut earlier);
+            return Poll::Pending;
         }
-        let owed = found.and_then(|key| self.returned.remove(&key));
-        if let Some(bytes) = owed.as_ref().and_then(Owed::kept_bytes) {
-            self.kept = (self.kept.0 - 1, self.kept.1 - bytes);
-        }
-        owed.ok_or(next)
+        self.remove_returned(key).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    fn remove_returned(&mut self, key: (Instant, u64)) -> Option<Owed> {
+        let owed = self.returned.remove(&key)?;
+        self.returned_bytes -= owed.kept_bytes();
+        Some(owed)
+    }
+
+    /// Returns whether an attached client has not declined the message.
+    fn has_taker(&self, owed: &Owed) -> bool {
+        self.receivers
+            .iter()
+            .any(|client| !owed.declined_by.contains(client))
     }
 }
 
+/// Wakes all connections, because the route remembers only the last waker.
 #[derive(Default)]
 struct Waiting(Mutex<Vec<Waker>>);
 
 impl Wake for Waiting {
     fn wake(self: Arc<Self>) {
-        // Taken out first: whoever wakes may want to wait again at once.
+        // Taken out first, because a woken task may register again at once.
         let woken = std::mem::take(&mut *lock(&self.0));
         woken.into_iter().for_each(Waker::wake);
     }
@@ -131,308 +149,392 @@ impl std::fmt::Debug for Outflow {
 }
 
 impl Outflow {
-    /// Takes the route's deliveries from the fabric.
-    pub(crate) fn new(config: EgressRoute, fabric: &Arc<dyn Fabric>) -> Result<Self, FabricError> {
-        let queue = Queue {
-            deliveries: fabric.deliveries(&config.route.id)?,
-            returned: BTreeMap::new(),
-            kept: (0, 0),
-            next: 0,
-            dead: VecDeque::new(),
-            alarm: None,
-            readers: 0,
-            ended: false,
-        };
-        fabric.reach(&config.route.id, Direction::Egress, NOBODY);
-        Ok(Self {
+    pub(crate) fn new(mut config: EgressRoute, fabric: &dyn Fabric) -> Result<Self, FabricError> {
+        allow_long_subjects(&mut config.route);
+        let sink = fabric.sink(&config.route.id)?;
+        let outflow = Self {
             config,
-            fabric: Arc::clone(fabric),
-            queue: Mutex::new(queue),
+            completer: sink.completer(),
+            queue: Mutex::new(Queue {
+                sink,
+                unsent: VecDeque::new(),
+                returned: BTreeMap::new(),
+                returned_bytes: 0,
+                next_return: 0,
+                dead: VecDeque::new(),
+                alarm: None,
+                receivers: Vec::new(),
+            }),
             waiting: Arc::default(),
             copies: Mutex::default(),
             taken: Notify::new(),
             died: Notify::new(),
-        })
+        };
+        outflow.report_receivers(0);
+        Ok(outflow)
     }
 
-    /// Whether each message goes to one client and not to all.
-    pub(crate) fn moves(&self) -> bool {
-        self.config.route.pattern != Pattern::Subscribe
+    /// Returns whether each message goes to one receiver and not to all.
+    pub(crate) const fn moves(&self) -> bool {
+        !self.config.fans_out
     }
 
-    /// Whether its messages can wait for a client that goes and comes back.
+    /// Returns whether the address supports durable links.
     pub(crate) fn can_keep(&self) -> bool {
         self.config.may_keep && self.moves() && !self.on_sent() && !self.asks()
     }
 
-    /// Whether its messages are requests.
-    pub(crate) fn asks(&self) -> bool {
-        self.config.route.pattern == Pattern::Reply
+    /// Returns whether its messages are requests.
+    pub(crate) const fn asks(&self) -> bool {
+        self.config.route.is_request
     }
 
-    /// A client reads here from now on; gives its copies where everybody gets one.
-    pub(crate) fn attach(&self, budget: &Arc<Budget>) -> Option<Copies> {
-        let mut queue = lock(&self.queue);
-        queue.readers += 1;
-        if queue.readers == 1 {
-            self.fabric
-                .reach(&self.config.route.id, Direction::Egress, Reach::Here);
-        }
-        drop(queue);
-        (!self.moves()).then(|| {
-            let (copier, taken) = copies(budget);
-            let mut all = lock(&self.copies);
-            all.retain(|it| !it.is_closed());
-            all.push(copier);
-            taken
-        })
-    }
-
-    /// It does not any more.
-    pub(crate) fn detach(&self) {
-        let mut queue = lock(&self.queue);
-        queue.readers -= 1;
-        if queue.readers == 0 {
-            self.fabric
-                .reach(&self.config.route.id, Direction::Egress, NOBODY);
-        }
-        drop(queue);
-        // Its waker goes; the others ask again.
-        self.wake();
-    }
-
-    /// The next message for `client`, if it asks first. `Pending` also when none will come.
-    pub(crate) fn poll_next(&self, client: u64, cx: &Context<'_>) -> Poll<Owed> {
-        let queue = &mut *lock(&self.queue);
-        let now = Instant::now();
-        let due = loop {
-            let was_full = queue.is_full();
-            match queue.take_back(client, now) {
-                Ok(owed) => {
-                    self.taken.notify_one();
-                    if was_full && !queue.is_full() {
-                        // The others may have something new again.
-                        self.wake();
-                    }
-                    if owed.is_abandoned() {
-                        continue;
-                    }
-                    if owed.is_for(client) {
-                        return Poll::Ready(owed);
-                    }
-                    self.give_up(queue, owed, Outcome::Dropped(DropCause::AttemptsExhausted));
-                }
-                Err(due) => break due,
-            }
-        };
-        {
-            let mut waiting = lock(&self.waiting.0);
-            if !waiting.iter().any(|it| it.will_wake(cx.waker())) {
-                waiting.push(cx.waker().clone());
-            }
-        }
-        // One waker for all: whichever connection polls last must not be the only one that hears.
-        let all = Waker::from(Arc::clone(&self.waiting));
-        let mut everybody = Context::from_waker(&all);
-        if let Some(due) = due {
-            let alarm = queue.alarm.insert(Box::pin(sleep_until(due)));
-            if alarm.as_mut().poll(&mut everybody).is_ready() {
-                cx.waker().wake_by_ref();
-            }
-        }
-        if queue.ended || queue.dead.len() >= MAX_DEAD || queue.is_full() {
-            return Poll::Pending;
-        }
-        loop {
-            match Pin::new(&mut queue.deliveries).poll_next(&mut everybody) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => {
-                    queue.ended = true;
-                    return Poll::Pending;
-                }
-                Poll::Ready(Some(delivery)) => {
-                    let (envelope, settle) = delivery.into_parts();
-                    if settle.is_abandoned() {
-                        continue;
-                    }
-                    return Poll::Ready(Owed::new(envelope, settle));
-                }
-            }
-        }
-    }
-
-    /// What a client says of a message, or that it went without a word.
-    pub(crate) fn settled(&self, owed: Owed, said: Said, client: u64, metrics: &ListenerMetrics) {
-        let now = Instant::now();
-        let Some(mut owed) = owed.asked(said) else {
-            return;
-        };
-        match said {
-            Said::Accepted => return self.end(owed, Outcome::Accepted),
-            Said::Rejected => return self.end(owed, Outcome::Refused(Refusal::Rejected)),
-            Said::Unsent => {}
-            // Its body went to this client, and only its source has it for another one.
-            _ if owed.envelope.body.is_some() => return self.end(owed, Outcome::Indeterminate),
-            Said::Released => owed.returns += 1,
-            Said::Failed => (owed.failed, owed.returns) = (owed.failed + 1, owed.returns + 1),
-            Said::Elsewhere { failed } => {
-                owed.failed += u32::from(failed);
-                owed.returns += 1;
-                owed.refuse_for(client, now);
-            }
-        }
-        if owed.is_abandoned() {
-            return;
-        }
-        if owed.returns >= self.config.max_attempts {
-            return self.end(owed, Outcome::Dropped(DropCause::AttemptsExhausted));
-        }
-        metrics.returned.add(1);
-        // The first time another client gets it at once.
-        let wait = match owed.returns {
-            0 | 1 => Duration::ZERO,
-            more => AGAIN.0.saturating_mul(1 << (more - 2).min(16)).min(AGAIN.1),
-        };
-        self.give_back(owed, now + wait);
-    }
-
-    /// A message is for the next client, from then on.
-    fn give_back(&self, owed: Owed, from: Instant) {
-        lock(&self.queue).put_back(owed, from);
-        self.wake();
-    }
-
-    /// Everybody who waits for a message asks again.
-    fn wake(&self) {
-        Arc::clone(&self.waiting).wake();
-    }
-
-    /// Ends a message that no other client gets.
-    pub(crate) fn end(&self, owed: Owed, outcome: Outcome) {
-        self.give_up(&mut lock(&self.queue), owed, outcome);
-    }
-
-    fn give_up(&self, queue: &mut Queue, owed: Owed, outcome: Outcome) {
-        if let Some(dead) = owed.end(outcome) {
-            queue.dead.push_back(dead);
-            self.died.notify_one();
-        }
-    }
-
-    /// The bytes of a message, or what became of it at once.
-    pub(crate) fn encode(&self, owed: &Owed, now: Instant) -> Result<Bytes, Outcome> {
-        self.spell(&owed.envelope, owed.failed, now)
-    }
-
-    /// The bytes in front of a body that is still coming, and how many the whole message has.
-    pub(crate) fn encode_head(
-        &self,
-        owed: &Owed,
-        body: &Body,
-        now: Instant,
-    ) -> Result<(Bytes, usize), Outcome> {
-        // Many clients read only one data section, and that begins with its length.
-        let Length::Exactly(bytes) = body.length() else {
-            return Err(Outcome::Refused(Refusal::Unsupported));
-        };
-        let length = u32::try_from(bytes).map_err(|_| Outcome::Refused(Refusal::TooLarge))?;
-        let mut message = self.message(&owed.envelope, owed.failed, now)?;
-        message.body.clear();
-        let mut head = BytesMut::new();
-        message.encode(&mut head);
-        encode_data_head(length, &mut head);
-        let all = head.len() + bytes;
-        Ok((head.freeze(), all))
-    }
-
-    /// The bytes of a request, with where its answer goes and under which name.
-    pub(crate) fn encode_request(
-        &self,
-        owed: &Owed,
-        (address, name): (&str, &str),
-        now: Instant,
-    ) -> Result<Bytes, Outcome> {
-        let mut message = self.message(&owed.envelope, owed.failed, now)?;
-        message.properties.reply_to = Some(address.into());
-        message.properties.correlation_id = Value::String(name.into());
-        Ok(encoded(&message))
-    }
-
-    /// The bytes of a copy.
-    pub(crate) fn spell(
-        &self,
-        envelope: &Envelope,
-        failed: u32,
-        now: Instant,
-    ) -> Result<Bytes, Outcome> {
-        Ok(encoded(&self.message(envelope, failed, now)?))
-    }
-
-    fn message(&self, envelope: &Envelope, failed: u32, now: Instant) -> Result<Message, Outcome> {
-        if envelope.is_expired(now) {
-            return Err(Outcome::Expired);
-        }
-        let subject = self.subject(envelope);
-        let subject = subject.map_err(|error| Outcome::Dropped(error.cause()))?;
-        Ok(of_envelope(envelope, &subject, failed, now))
-    }
-
-    fn subject(&self, envelope: &Envelope) -> Result<String, NameError> {
-        let captures = Captures::new(&WEIDA, &self.config.filter, envelope.topic.as_str())
-            .meta(&envelope.meta);
-        self.config.route.topic.render(&captures)
-    }
-
-    /// Whether a copy is one that a client wants.
-    pub(crate) fn is_about(&self, envelope: &Envelope, topics: Option<&str>) -> bool {
-        // What has no subject is told apart where it is spelled.
-        let wanted = |topics| {
-            let subject = self.subject(envelope);
-            subject.map_or(true, |subject| AMQP.matches(topics, &subject))
-        };
-        topics.is_none_or(wanted)
-    }
-
-    /// Whether the route is satisfied as soon as a message is on its way.
+    /// Returns whether messages are sent pre-settled.
     pub(crate) fn on_sent(&self) -> bool {
         self.config.route.ack_on == AckOn::Sent
     }
 
-    /// Copies what a subscription brings to every client, until `stop`.
-    pub(crate) async fn copy(
-        self: Arc<Self>,
-        metrics: Arc<ListenerMetrics>,
-        stop: CancellationToken,
-    ) {
-        loop {
-            let next = std::future::poll_fn(|cx| self.poll_next(0, cx));
-            let Some(owed) = stop.run_until_cancelled(next).await else {
-                return;
-            };
-            let (envelope, end) = owed.into_parts();
-            let envelope = Arc::new(envelope);
-            let (mut copies, mut dropped) = (0, 0);
-            lock(&self.copies).retain(|client| {
-                match client.put(&envelope) {
-                    true => copies += 1,
-                    false if client.is_closed() => return false,
-                    false => dropped += 1,
+    /// Registers a link of `client`. On a fan-out address, returns the link's copies of the
+    /// messages whose subject matches `topics`.
+    pub(crate) fn attach(
+        &self,
+        client: u64,
+        topics: Option<Box<str>>,
+        budget: &Arc<Budget>,
+    ) -> Option<Copies> {
+        let copies = self.config.fans_out.then(|| {
+            let (copier, copies) = copies(topics, budget);
+            let mut all = lock(&self.copies);
+            all.retain(|copier| !copier.is_closed());
+            all.push(copier);
+            copies
+        });
+        let mut queue = lock(&self.queue);
+        queue.receivers.push(client);
+        self.report_receivers(queue.receivers.len());
+        copies
+    }
+
+    /// Unregisters a link of `client`, whose unsettled messages were already given back.
+    pub(crate) fn detach(&self, client: u64) {
+        let queue = &mut *lock(&self.queue);
+        if let Some(index) = queue.receivers.iter().position(|other| *other == client) {
+            queue.receivers.swap_remove(index);
+        }
+        let stranded = queue.returned.iter();
+        let stranded =
+            stranded.filter(|(_, owed)| !owed.declined_by.is_empty() && !queue.has_taker(owed));
+        for key in Vec::from_iter(stranded.map(|(key, _)| *key)) {
+            if let Some(owed) = queue.remove_returned(key) {
+                self.decline(queue, owed);
+            }
+        }
+        if queue.receivers.is_empty() {
+            let unsent = queue.unsent.drain(..);
+            self.completer
+                .complete(unsent.map(|unsent| (unsent.id, Outcome::Unavailable)));
+        }
+        self.report_receivers(queue.receivers.len());
+        self.wake();
+    }
+
+    fn report_receivers(&self, receivers: usize) {
+        // A fan-out without receivers is not an outage.
+        self.completer
+            .set_state(match receivers > 0 || self.config.fans_out {
+                true => ConnectionState::Connected,
+                false => {
+                    ConnectionState::Reconnecting(self.reason("no receiver is attached").into())
                 }
-                true
             });
-            metrics.copies_dropped.add(dropped as u64);
-            end(Outcome::Fanned { copies, dropped });
+        self.completer.set_has_consumers(receivers > 0);
+        // Competing receivers overtake each other.
+        self.completer
+            .set_preserves_order(receivers < 2 || self.config.fans_out);
+        if receivers > 0 {
+            self.completer.retry_now();
         }
     }
-}
 
-fn encoded(message: &Message) -> Bytes {
-    let mut encoded = BytesMut::with_capacity(message.body_bytes() + 256);
-    message.encode(&mut encoded);
-    encoded.freeze()
-}
+    /// Takes the next message for a link of `client` that has `credit`.
+    pub(crate) fn poll_next(&self, client: u64, credit: u32, cx: &Context<'_>) -> Poll<Owed> {
+        let queue = &mut *lock(&self.queue);
+        {
+            let mut waiting = lock(&self.waiting.0);
+            if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+                waiting.push(cx.waker().clone());
+            }
+        }
+        let all = Waker::from(Arc::clone(&self.waiting));
+        let cx = &mut Context::from_waker(&all);
+        let was_full = queue.is_full();
+        if let Poll::Ready(owed) = queue.poll_returned(client, cx) {
+            self.taken.notify_one();
+            if was_full {
+                self.wake();
+            }
+            return Poll::Ready(owed);
+        }
+        if was_full {
+            return Poll::Pending;
+        }
+        loop {
+            while let Some(delivery) = queue.unsent.pop_front() {
+                if let Some(owed) = self.accept(delivery) {
+                    return Poll::Ready(owed);
+                }
+            }
+            let mut batch = Vec::from(std::mem::take(&mut queue.unsent));
+            let polled = queue
+                .sink
+                .poll_recv_many(cx, &mut batch, BATCH.min(credit as usize));
+            queue.unsent = batch.into();
+            if !matches!(polled, Poll::Ready(Some(1..))) {
+                return Poll::Pending;
+            }
+        }
+    }
 
-const NOBODY: Reach = Reach::Away("no receiver is attached to the address");
+    /// Renders the subject of a delivery, or rejects the delivery.
+    fn accept(&self, delivery: Delivery) -> Option<Owed> {
+        let Delivery { id, key, .. } = delivery;
+        if self.asks() && !self.completer.is_pending(id) {
+            return None;
+        }
+        match self
+            .config
+            .route
+            .destination_name(&delivery.envelope, &ReservedNames::NONE)
+        {
+            Ok(subject) => Some(Owed {
+                envelope: delivery.envelope,
+                subject,
+                owner: Owner::Route { id, key },
+                failed: delivery.attempt,
+                returns: 0,
+                declined_by: Vec::new(),
+                request: None,
+            }),
+            Err(error) => {
+                self.completer
+                    .fail(id, Outcome::Dropped(error.cause), self.reason(&error));
+                None
+            }
+        }
+    }
+
+    /// Handles what became of a message at a receiver of `client`.
+    pub(crate) fn settled(
+        &self,
+        mut owed: Owed,
+        said: &Said,
+        client: u64,
+        metrics: &ListenerMetrics,
+    ) {
+        let (state, what) = match said {
+            // A request is completed by its reply.
+            Said::Settled(Some(DeliveryState::Accepted)) if owed.request.is_some() => return,
+            Said::Settled(Some(DeliveryState::Accepted)) => {
+                return self.finish(owed, Outcome::Accepted);
+            }
+            Said::Settled(state) => (
+                state.as_ref(),
+                format!("the receiver {}", describe(state.as_ref())),
+            ),
+            Said::Unsent => (None, "the receiver's link closed".to_owned()),
+            Said::Detached => (None, "the receiver detached without settling".to_owned()),
+            Said::Lost => (None, "the connection to the receiver was lost".to_owned()),
+        };
+        if let Some((requests, correlation)) = owed.request.take() {
+            requests.close(&correlation);
+        }
+        let (is_untouched, is_declined) = match state {
+            Some(DeliveryState::Rejected(error)) => {
+                let is_full = |error: &ErrorBody| error.is(Condition::ResourceLimitExceeded);
+                if !error.as_ref().is_some_and(is_full) {
+                    return self.fail(owed, Outcome::Refused(Refusal::Rejected), what);
+                }
+                (true, false)
+            }
+            Some(DeliveryState::Released) => (true, false),
+            Some(DeliveryState::Modified {
+                delivery_failed,
+                undeliverable_here,
+            }) => (!delivery_failed, *undeliverable_here),
+            _ => (*said == Said::Unsent, false),
+        };
+        // A body can be read only once, and the others must not be processed twice.
+        let is_consumed = owed.envelope.body.as_ref().is_some_and(Body::is_taken);
+        let is_once = is_sent_once(&self.config.route, &owed.envelope);
+        if is_consumed || (is_once && !is_untouched) {
+            return self.fail(owed, Outcome::Indeterminate, what);
+        }
+        metrics.returned.add(1);
+        owed.failed += u32::from(!is_untouched);
+        if is_declined {
+            owed.declined_by.push(client);
+            self.decline(&mut lock(&self.queue), owed);
+        } else if owed.is_kept() {
+            owed.returns += u32::from(matches!(said, Said::Settled(_)));
+            let delay = match (said, owed.returns) {
+                (Said::Settled(_), returns @ 2..) => BACKOFF
+                    .0
+                    .saturating_mul(1 << (returns - 2).min(16))
+                    .min(BACKOFF.1),
+                _ => Duration::ZERO,
+            };
+            lock(&self.queue).put_back(owed, Instant::now() + delay);
+        } else if *said == Said::Lost {
+            return self.fail(owed, Outcome::Indeterminate, what);
+        } else {
+            return self.fail(owed, Outcome::Unavailable, what);
+        }
+        self.wake();
+    }
+
+    /// Offers a declined message to the other clients. If there is none, it is rejected.
+    fn decline(&self, queue: &mut Queue, owed: Owed) {
+        if queue.has_taker(&owed) {
+            return queue.put_back(owed, Instant::now());
+        }
+        let what = "every receiver settled the message as undeliverable-here";
+        self.fail_locked(queue, owed, Outcome::Refused(Refusal::Rejected), what);
+    }
+
+    /// Ends a message that was delivered or has expired.
+    pub(crate) fn finish(&self, owed: Owed, outcome: Outcome) {
+        match owed.owner {
+            Owner::Route { id, .. } => self.completer.complete([(id, outcome)]),
+            Owner::Store(row) => row.forget(),
+        }
+    }
+
+    /// Reports that a message was not delivered, and why.
+    pub(crate) fn fail(&self, owed: Owed, outcome: Outcome, what: impl std::fmt::Display) {
+        self.fail_locked(&mut lock(&self.queue), owed, outcome, what);
+    }
+
+    fn fail_locked(
+        &self,
+        queue: &mut Queue,
+        owed: Owed,
+        outcome: Outcome,
+        what: impl std::fmt::Display,
+    ) {
+        let reason = self.reason(what);
+        let Owner::Route { id, key } = owed.owner else {
+            let cause = match outcome {
+                Outcome::Refused(refusal) => refusal.cause(),
+                Outcome::Dropped(cause) => cause,
+                _ => return self.finish(owed, outcome),
+            };
+            queue.dead.push_back((owed, cause, reason));
+            return self.died.notify_one();
+        };
+        let mut overtakers = Vec::new();
+        if matches!(outcome, Outcome::Unavailable | Outcome::Indeterminate) {
+            overtakers.extend(
+                queue
+                    .unsent
+                    .iter()
+                    .filter(|later| later.key == key)
+                    .map(|later| later.id),
+            );
+            queue.unsent.retain(|later| later.key != key);
+        }
+        self.completer.fail(id, outcome, reason);
+        self.completer
+            .complete(overtakers.into_iter().map(|id| (id, Outcome::Unavailable)));
+    }
+
+    /// Rejects a message that exceeds the `max-message-size` of its link.
+    pub(crate) fn too_large(&self, owed: Owed, bytes: usize) {
+        let what = format!("a message of {bytes} bytes exceeds the receiver's max-message-size");
+        self.fail(owed, Outcome::Refused(Refusal::TooLarge), what);
+    }
+
+    /// Makes the store responsible for a message that it now holds as `row`.
+    pub(crate) fn keep(&self, owed: &mut Owed, row: Row) {
+        match std::mem::replace(&mut owed.owner, Owner::Store(row)) {
+            Owner::Route { id, .. } => self.completer.complete([(id, Outcome::Stored)]),
+            // It has moved to another link.
+            Owner::Store(older) => older.forget(),
+        }
+    }
+
+    /// Returns whether the route no longer waits for a message.
+    pub(crate) fn is_abandoned(&self, owed: &Owed) -> bool {
+        matches!(owed.owner, Owner::Route { id, .. } if !self.completer.is_pending(id))
+    }
+
+    /// Encodes a message. Returns `None` if it has expired.
+    pub(crate) fn encode(owed: &Owed, now: Instant) -> Option<Bytes> {
+        Self::message(owed, now).as_ref().map(encoded)
+    }
+
+    /// Encodes a request and records it in `requests`. Returns `None` if it has expired.
+    pub(crate) fn encode_request(
+        &self,
+        owed: &mut Owed,
+        (requests, max_reply_bytes): (&Arc<Questions>, usize),
+        now: Instant,
+    ) -> Option<Bytes> {
+        let mut message = Self::message(owed, now)?;
+        let correlation = requests.address_request(&mut message);
+        if let Owner::Route { id, .. } = owed.owner {
+            requests.open(
+                correlation.clone(),
+                (self.completer.clone(), id),
+                max_reply_bytes,
+            );
+        }
+        owed.request = Some((Arc::clone(requests), correlation));
+        Some(encoded(&message))
+    }
+
+    /// Encodes the sections before a streamed body, and returns them with the total size.
+    pub(crate) fn encode_head(
+        owed: &Owed,
+        body: &Body,
+        now: Instant,
+    ) -> Result<(Bytes, usize), (Outcome, &'static str)> {
+        // Many clients read only one data section, which starts with its length.
+        let Length::Exactly(bytes) = body.length() else {
+            return Err((
+                Outcome::Refused(Refusal::Unsupported),
+                "the body has no known length",
+            ));
+        };
+        let length = u32::try_from(bytes).map_err(|_| {
+            (
+                Outcome::Refused(Refusal::TooLarge),
+                "the body exceeds 4 GiB",
+            )
+        })?;
+        let mut message =
+            Self::message(owed, now).ok_or((Outcome::Expired, "the message expired"))?;
+        message.body.clear();
+        let mut head = BytesMut::new();
+        message.encode(&mut head);
+        encode_data_head(length, &mut head);
+        let total = head.len() + bytes;
+        Ok((head.freeze(), total))
+    }
+
+    fn message(owed: &Owed, now: Instant) -> Option<Message> {
+        let envelope = &owed.envelope;
+        (!envelope.is_expired(now)).then(|| of_envelope(envelope, &owed.subject, owed.failed, now))
+    }
+
+    fn reason(&self, what: impl std::fmt::Display) -> String {
+        format!("address {:?}: {what}", self.config.address)
+    }
+
+    /// Makes every connection that waits for a message poll again.
+    fn wake(&self) {
+        Arc::clone(&self.waiting).wake();
+    }
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -1,22 +1,21 @@
-//! Requests of weida peers to the 1.0 clients of a listener, and the answers that come back. [amqp 7]
+//! Requests that wait for a reply from an AMQP 1.0 responder.
 //!
-//! A request says where its answer goes: to one address of the listener that nobody can guess, under a name that belongs to this
-//! request alone. Which link or connection brings the answer does not matter.
+//! Each request carries the reply address and a correlation ID that nobody can guess. The reply may
+//! arrive on any link or connection.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use weida_bridge::fabric::Settle;
+use weida_bridge::{Completer, DeliveryId};
 
-use crate::amqp10::ListenerMetrics;
-use crate::amqp10::codec::Message;
+use crate::amqp10::codec::{Message, Value};
 use crate::bridge::message::to_outcome;
 use crate::bridge::text::unguessable;
 
-/// Requests that nobody waits for any more are looked for when so many have come.
+/// The smallest number of requests at which those that timed out are removed.
 const SWEEP: usize = 256;
 
-/// Who waits for answers at one listener. As many as its routes let on their way, and at most as many again.
+/// The open requests of one reply address: at most twice as many as its routes allow.
 #[derive(Debug)]
 pub(crate) struct Questions {
     address: Box<str>,
@@ -25,59 +24,95 @@ pub(crate) struct Questions {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    requests: HashMap<Box<str>, Asked>,
-    /// How many there may be before somebody looks.
+    /// By correlation ID.
+    requests: HashMap<Box<str>, OpenRequest>,
     sweep_at: usize,
 }
 
 #[derive(Debug)]
-struct Asked {
-    settle: Settle,
-    /// Largest answer.
-    max_bytes: usize,
+struct OpenRequest {
+    completer: Completer,
+    id: DeliveryId,
+    max_reply_bytes: usize,
 }
 
 impl Questions {
+    /// Creates the table of a listener, with a random reply address.
     pub(crate) fn new() -> Self {
-        Self {
-            address: format!("answer/{}", unguessable()).into(),
-            waiting: Mutex::default(),
-        }
+        Self::at(format!("answer/{}", unguessable()).into())
     }
 
-    /// Where answers go.
+    pub(crate) fn at(address: Box<str>) -> Self {
+        let waiting = Mutex::default();
+        Self { address, waiting }
+    }
+
+    /// Returns the reply address.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// A name for the next request.
-    pub(crate) fn name() -> Box<str> {
-        unguessable()
+    /// Sets the reply address and a new correlation ID, which it returns.
+    pub(crate) fn address_request(&self, request: &mut Message) -> Box<str> {
+        let correlation = unguessable();
+        request.properties.reply_to = Some(self.address.clone());
+        request.properties.correlation_id = Value::String(correlation.clone());
+        correlation
     }
 
-    /// A requester waits under this name.
-    pub(super) fn open(&self, name: Box<str>, settle: Settle, max_bytes: usize) {
+    /// Records a request that is being sent.
+    pub(crate) fn open(
+        &self,
+        correlation: Box<str>,
+        (completer, id): (Completer, DeliveryId),
+        max_reply_bytes: usize,
+    ) {
         let mut waiting = self.lock();
         if waiting.requests.len() >= waiting.sweep_at {
-            // Their routes have told them that there is no answer.
-            waiting.requests.retain(|_, it| !it.settle.is_abandoned());
+            waiting
+                .requests
+                .retain(|_, request| request.completer.is_pending(request.id));
             waiting.sweep_at = SWEEP.max(2 * waiting.requests.len());
         }
-        waiting.requests.insert(name, Asked { settle, max_bytes });
+        let request = OpenRequest {
+            completer,
+            id,
+            max_reply_bytes,
+        };
+        waiting.requests.insert(correlation, request);
     }
 
-    /// Takes a requester back; `None` when it has its answer.
-    pub(super) fn close(&self, name: &str) -> Option<Settle> {
-        let asked = self.lock().requests.remove(name)?;
-        Some(asked.settle)
+    /// Forgets a request that will get no reply.
+    pub(crate) fn close(&self, correlation: &str) {
+        self.lock().requests.remove(correlation);
     }
 
-    /// Gives an answer to whoever asked. The first one wins.
-    pub(crate) fn answered(&self, message: Message, metrics: &ListenerMetrics) {
-        let name = message.properties.correlation_id.as_text();
-        match name.and_then(|name| self.lock().requests.remove(name)) {
-            Some(asked) => asked.settle.settle(to_outcome(message, asked.max_bytes)),
-            None => metrics.reply_orphan.add(1),
+    /// Completes the request that `reply` belongs to. Returns `false` if none is open.
+    pub(crate) fn answered(&self, reply: Message) -> bool {
+        let correlation = reply.properties.correlation_id.as_text();
+        let Some(request) = correlation.and_then(|id| self.lock().requests.remove(id)) else {
+            return false;
+        };
+        let outcome = to_outcome(reply, request.max_reply_bytes);
+        request.completer.complete([(request.id, outcome)]);
+        true
+    }
+
+    /// Returns whether no requester is still waiting.
+    #[cfg(feature = "amqp10")]
+    pub(crate) fn is_empty(&self) -> bool {
+        let waiting = self.lock();
+        let mut requests = waiting.requests.values();
+        !requests.any(|request| request.completer.is_pending(request.id))
+    }
+
+    /// Completes all requests as indeterminate, because the reply address is gone.
+    #[cfg(feature = "amqp10")]
+    pub(crate) fn abandon(&self) {
+        for (_, request) in self.lock().requests.drain() {
+            request
+                .completer
+                .complete([(request.id, weida_bridge::Outcome::Indeterminate)]);
         }
     }
 

@@ -1,51 +1,74 @@
-//! Routes that end at a node of a 1.0 broker: a queue, a topic, an exchange, as that broker sees it. [amqp 5.3]
+//! Routes whose source or destination is an address at an AMQP 1.0 broker.
 //!
 //! | File | Job |
 //! | --- | --- |
-//! | `reader`, `reading` | what a node brings, into its route |
-//! | `replies` | answers to those who asked through it |
-//! | `writer`, `sent`, `pace` | a route to its node, who waits for the outcome, and for how long |
-//! | `answers` | answers of those who were asked there |
+//! | `reader`, `reading` | the source: receives from an address and settles with the broker |
+//! | `replies` | sends replies to requesters at the broker |
+//! | `writer` | the sink: sends to an address and reports the broker's outcomes |
+//! | `outcomes` | maps the broker's outcomes and errors to route outcomes |
+//! | `reserved` | keeps messages away from management nodes |
 
-mod answers;
-mod pace;
+mod outcomes;
 mod reader;
 mod reading;
 mod replies;
 mod reserved;
-mod sent;
 mod writer;
 
-use weida_bridge::Reach;
+use tracing::warn;
+use weida_bridge::{ConnectionState, RouteId};
 
 use crate::amqp10::client::Fault;
 use crate::amqp10::codec::Condition;
+use crate::amqp091::BrokerMetrics;
 
 pub(crate) use reader::NodeReader;
 pub(crate) use writer::NodeWriter;
 
-/// How the use of a connection ended that did not break.
+/// How a route stopped using a connection without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Served {
-    /// We were told to stop.
+    /// The route is shutting down.
     Stopped,
-    /// Nothing goes on before somebody looks at it.
+    /// The route waits until an operator reconnects it.
     Halted,
+    /// The broker ended the session over one message. The route reconnects without a delay.
+    Interrupted,
 }
 
-/// What the end of a link means for those who look at the route.
-fn reach_of(fault: &Fault) -> Reach {
-    if fault.is(Condition::NotFound) || fault.is(Condition::ResourceDeleted) {
-        Reach::Broken("the address does not exist on the broker")
-    } else if fault.is(Condition::UnauthorizedAccess) || fault.is(Condition::NotAllowed) {
-        Reach::Broken("the broker denied access to the address")
-    } else if fault.is(Condition::Stolen) {
-        Reach::Broken(
-            "another connection with the same container-id took over the link; give each gateway its own amqp.container_id",
-        )
-    } else if fault.is(Condition::ResourceLocked) {
-        Reach::Away("the address is locked by another client")
-    } else {
-        Reach::Away("the broker detached the link")
+/// Reports the end of a route's link, and halts the route if another connection took it over.
+fn link_ended(
+    served: Result<Served, Fault>,
+    (route, address): (&RouteId, &str),
+    metrics: &BrokerMetrics,
+    set_state: impl FnOnce(ConnectionState),
+) -> Result<Served, Fault> {
+    let Err(fault @ (Fault::Detached(_) | Fault::Silent)) = &served else {
+        return served;
+    };
+    let error = fault.to_string();
+    // Some brokers detach idle links.
+    if !fault.is(Condition::DetachForced) && metrics.set_problem(route, Some(&error)) {
+        warn!(%route, address, error, "link failed");
     }
+    let reason = format!("address {address:?}: {error}");
+    if fault.is(Condition::Stolen) {
+        let help = "give each gateway its own amqp.container_id";
+        set_state(ConnectionState::Failed(format!("{reason}; {help}").into()));
+        // Attaching again would take the link from the other connection, and so on for ever.
+        return Ok(Served::Halted);
+    }
+    set_state(match is_missing_or_denied(fault) {
+        true => ConnectionState::Failed(reason.into()),
+        false => ConnectionState::Reconnecting(reason.into()),
+    });
+    served
+}
+
+/// Returns whether the address does not exist or the login may not use it.
+fn is_missing_or_denied(fault: &Fault) -> bool {
+    fault.is(Condition::NotFound)
+        || fault.is(Condition::ResourceDeleted)
+        || fault.is(Condition::UnauthorizedAccess)
+        || fault.is(Condition::NotAllowed)
 }

@@ -48,6 +48,12 @@ pub(super) fn check_destination(
     Ok(())
 }
 
+/// Returns whether a message's subject decides which node it reaches through `address`.
+pub(super) fn subject_selects_node(address: &str) -> bool {
+    let fixed = address.split_once(SUBJECT).map(|(fixed, _)| fixed);
+    fixed.is_some_and(|fixed| !is_followed_by_routing_key(fixed))
+}
+
 /// Returns whether a requester's `reply-to` address names a management node.
 pub(super) fn is_management(address: &str) -> bool {
     let address = address.replace("%24", "$");

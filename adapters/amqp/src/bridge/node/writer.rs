@@ -1,515 +1,514 @@
-//! A route to its node. [amqp 5.3]
+//! The sink for an address at an AMQP 1.0 broker.
 //!
-//! A message is settled by the broker's outcome. What a connection leaves without one goes out again on the next, under the
-//! message id it had: twice at the node is possible, none is not. Requests are never asked twice.
+//! The writer takes as many messages as the link has credit for, sends each once, and reports the
+//! broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 use weida_bridge::{
-    Backoff, Captures, Deliveries, Delivery, DeliveryClass, Direction, DropCause, Envelope, Fabric,
-    FabricError, Outcome, Pattern, Reach, Refusal, ReservedNames, RouteId, WEIDA,
+    AckOn, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Fabric, FabricError,
+    Outcome, Refusal, Reply, ReservedNames, SinkHandle,
 };
 
-use super::answers::Answers;
-use super::pace::Pace;
+use super::outcomes::{denied_topic, is_unavailable, not_accepted};
 use super::reserved::check_destination;
-use super::sent::{Sent, address_of, refused};
-use super::{Served, reach_of};
+use super::{Served, link_ended};
 use crate::amqp10::client::{Fault, NodeSink, ReplyVia, SUBJECT, Wire};
-use crate::amqp10::codec::{Attach, Condition, DeliveryState, Role, Source, Target, Value};
+use crate::amqp10::codec::{
+    Attach, DeliveryState, Expiry, Message, Role, SenderSettleMode, Source, Target, Value,
+};
 use crate::amqp10::state::{Event, LinkId};
 use crate::amqp091::BrokerMetrics;
-use crate::bridge::message::of_envelope;
-use crate::bridge::outbound::{Awaiting, answer_due, spelled};
-use crate::bridge::text::unguessable;
+use crate::bridge::clients::Questions;
+use crate::bridge::message::{allow_long_subjects, describe, encoded, is_sent_once, of_envelope};
 
-/// First and longest wait of a message that the broker gives back again and again.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
-/// A broker that takes nothing for so long is away.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Maximum number of messages taken from the route at once.
+const BATCH: usize = 64;
+/// How long the broker may grant no credit and settle nothing before it counts as unavailable.
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+/// Link credit for replies.
+const REPLY_CREDIT: u32 = 256;
+/// Makes RabbitMQ create a reply address without a queue. Other brokers ignore it.
+const VOLATILE: &str = "rabbitmq:volatile-queue";
+/// How long a denied subject is rejected locally before the broker is asked again.
+const DENIED_FOR: Duration = Duration::from_secs(10);
+/// Maximum number of denied subjects that are remembered.
+const MAX_DENIED: usize = 1024;
 
-/// One route that writes to a node.
+/// The sink of one route. It outlives its connections.
 pub(crate) struct NodeWriter {
     config: NodeSink,
-    fabric: Arc<dyn Fabric>,
+    sink: SinkHandle,
     metrics: Arc<BrokerMetrics>,
-    deliveries: Deliveries,
-    /// The name of our link says whose it is, and which end.
+    /// Includes the role, because some brokers confuse a sender and a receiver of the same name.
     link_name: Box<str>,
-    /// Messages without an outcome, by our own count.
-    unsettled: BTreeMap<u64, Sent>,
-    next: u64,
-    pace: Pace,
+    /// Subjects over which the broker ended a session, with the entry's expiry and the reason.
+    denied: HashMap<String, (Instant, String)>,
 }
 
-/// One link, and what it has of the messages.
-struct Writing {
+/// The writer's state on one connection.
+struct Writing<'a> {
+    writer: &'a mut NodeWriter,
     link: LinkId,
-    answers: Option<Answers>,
-    /// Those that wait to go, each from its time on.
-    queue: BTreeSet<(Instant, u64)>,
-    /// Those that went, by their number on this link.
-    here: BTreeMap<u32, u64>,
-    /// Since when the broker takes nothing, and has nothing to answer either.
-    starved: Option<Instant>,
-    reach: Reach,
+    is_rabbitmq: bool,
+    /// The requests that wait for a reply.
+    replies: Option<Questions>,
+    /// Taken from the route; waiting for the session window or the socket.
+    unsent: VecDeque<Delivery>,
+    /// Sent and unsettled, by AMQP delivery ID.
+    in_flight: BTreeMap<u32, InFlight>,
+    /// Outcomes to report in the next batch.
+    completed: Vec<(DeliveryId, Outcome)>,
+    /// Since when the broker has granted no credit and settled nothing.
+    starved_since: Option<Instant>,
+    is_blocked: bool,
+}
+
+struct InFlight {
+    delivery: Delivery,
+    subject: String,
+    is_durable: bool,
+    /// The correlation ID of a request.
+    correlation: Option<Box<str>>,
 }
 
 impl NodeWriter {
-    /// Takes the route's deliveries from the fabric.
     pub(crate) fn new(
-        config: NodeSink,
-        owner: &str,
-        fabric: &Arc<dyn Fabric>,
+        mut config: NodeSink,
+        container_id: &str,
+        fabric: &dyn Fabric,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, FabricError> {
+        allow_long_subjects(&mut config.route);
         let id = &config.route.id;
         Ok(Self {
-            deliveries: fabric.deliveries(id)?,
-            fabric: Arc::clone(fabric),
+            sink: fabric.sink(id)?,
             metrics: Arc::clone(metrics),
-            link_name: format!("{owner}.{id}.sender").into(),
-            unsettled: BTreeMap::new(),
-            next: 0,
-            pace: Pace::new(config.attempt_timeout),
+            link_name: format!("{container_id}.{id}.sender").into(),
+            denied: HashMap::new(),
             config,
         })
     }
 
-    /// What the link is attached to; nothing where each message says it.
-    fn node(&self) -> Option<&str> {
-        let address = &*self.config.address;
-        Some(address).filter(|it| !it.contains(SUBJECT))
+    pub(crate) fn set_state(&self, state: ConnectionState) {
+        self.sink.set_state(state);
     }
 
-    const fn id(&self) -> &RouteId {
-        &self.config.route.id
-    }
-
-    /// Tells those who look at the route.
-    pub(crate) fn reach(&self, reach: Reach) {
-        self.fabric.reach(self.id(), Direction::Egress, reach);
-    }
-
-    /// There will be no connection any more: nobody knows what became of the rest.
-    pub(crate) fn end(mut self) {
-        self.deliveries.close();
-        self.metrics.in_flight.sub(self.unsettled.len() as u64);
-        for sent in std::mem::take(&mut self.unsettled).into_values() {
-            sent.awaiting.settle(Outcome::Indeterminate);
-        }
-    }
-
-    /// Writes on this connection until it ends, or until `stop`; then what has no outcome has `drain` to get one.
+    /// Sends on this connection until it ends. After `stop`, waits up to `drain` for outcomes.
     pub(crate) async fn serve(
         &mut self,
         wire: &mut Wire,
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<Served, Fault> {
-        let served = self.write(wire, stop, drain).await;
-        let Err(fault @ (Fault::Detached(_) | Fault::Silent)) = &served else {
-            return served;
+        let served = match stop.run_until_cancelled(self.attach(wire)).await {
+            None => Ok(Served::Stopped),
+            Some(Err(fault)) => Err(fault),
+            Some(Ok(mut writing)) => {
+                let served = writing.run(wire, stop, drain).await;
+                writing.end(served)
+            }
         };
-        let said = fault.to_string();
-        // A broker that lets go of idle links means no harm.
-        let harmless = fault.is(Condition::DetachForced);
-        if !harmless && self.metrics.set_problem(self.id(), Some(&said)) {
-            warn!(route = %self.id(), error = said, "cannot send to address");
-        }
-        self.reach(reach_of(fault));
-        match fault.is(Condition::Stolen) {
-            // Taking it back would only begin a quarrel. [amqp 20 B-25]
-            true => Ok(Served::Halted),
-            false => served,
-        }
+        let link = (&self.config.route.id, &*self.config.address);
+        link_ended(served, link, &self.metrics, |state| self.set_state(state))
     }
 
-    async fn write(
-        &mut self,
-        wire: &mut Wire,
-        stop: &CancellationToken,
-        drain: Duration,
-    ) -> Result<Served, Fault> {
-        let asks = self.config.route.pattern == Pattern::Reply;
+    async fn attach(&mut self, wire: &mut Wire) -> Result<Writing<'_>, Fault> {
+        let (route, address) = (&self.config.route, &*self.config.address);
+        let replies = match self.config.reply {
+            ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(wire).await?),
+            ReplyVia::Dynamic | ReplyVia::None => None,
+        };
+        // Without a target address, each message names its own in `to`.
+        let target = Some(address).filter(|address| !address.contains(SUBJECT));
         let attach = Attach {
             source: Some(Source {
-                address: Some(self.id().as_str().into()),
+                address: Some(route.id.as_str().into()),
                 ..Source::default()
             }),
-            target: Some(Target::node(self.node())),
+            target: Some(Target::node(target)),
             ..Attach::new(&self.link_name, 0, Role::Sender)
         };
-        let attached = async {
-            let answers = match self.config.reply {
-                ReplyVia::Dynamic if asks => Some(
-                    Answers::open(wire, &self.link_name, self.config.route.max_message_bytes)
-                        .await?,
-                ),
-                _ => None,
-            };
-            let (link, _) = wire.attach(attach, 0, false).await?;
-            Ok::<_, Fault>((link, answers))
-        };
-        let Some(attached) = stop.run_until_cancelled(attached).await else {
-            return Ok(Served::Stopped);
-        };
-        let (link, answers) = attached?;
-        self.metrics.set_problem(self.id(), None);
-        self.reach(Reach::Here);
-        info!(route = %self.id(), address = %self.config.address, "destination ready");
-        let now = Instant::now();
-        self.pace.attached(now);
-        let again = self.unsettled.keys().map(|id| (now, *id));
-        let mut writing = Writing {
+        let (link, _) = wire.attach(attach, 0, false).await?;
+        self.metrics.set_problem(&route.id, None);
+        self.sink.set_state(ConnectionState::Connected);
+        self.sink.retry_now();
+        info!(route = %route.id, address, "destination ready");
+        Ok(Writing {
+            writer: self,
             link,
-            answers,
-            queue: again.collect(),
-            here: BTreeMap::new(),
-            starved: None,
-            reach: Reach::Here,
-        };
-        self.metrics.republished.add(writing.queue.len() as u64);
-        let served = self.send_all(&mut writing, wire, stop, drain).await;
-        self.metrics.set_blocked(false, Instant::now());
-        if let Some(answers) = writing.answers {
-            answers.pending.end();
-        }
-        self.left_over();
-        served
+            is_rabbitmq: wire.is_rabbitmq(),
+            replies,
+            unsent: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            completed: Vec::new(),
+            starved_since: None,
+            is_blocked: false,
+        })
     }
 
-    async fn send_all(
+    /// Attaches to a reply address that the broker creates for the lifetime of the link.
+    async fn attach_replies(&self, wire: &mut Wire) -> Result<Questions, Fault> {
+        let attach = Attach {
+            snd_settle_mode: SenderSettleMode::Settled,
+            source: Some(Source {
+                dynamic: true,
+                expiry: Expiry::LinkDetach,
+                capabilities: vec![VOLATILE.into()],
+                ..Source::default()
+            }),
+            target: Some(Target::node(None)),
+            ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
+        };
+        let (link, attach) = wire.attach(attach, REPLY_CREDIT, false).await?;
+        wire.hold_up_to(link, self.config.route.max_message_bytes);
+        // Some brokers accept the link without creating an address.
+        let address = attach.source.and_then(|source| source.address);
+        Ok(Questions::at(address.ok_or(Fault::Detached(None))?))
+    }
+
+    /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
+    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, (Outcome, String)> {
+        let route = &self.config.route;
+        let (size, limit) = (envelope.payload.len(), route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        // A subject is data, unless the address makes it the name of a node.
+        let subject = route
+            .destination_name(envelope, &ReservedNames::NONE)
+            .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let literal_prefix = || route.literal_prefix(envelope);
+        check_destination(&self.config.address, &subject, literal_prefix).map_err(|error| {
+            (
+                Outcome::Dropped(route.reject_reserved(&error)),
+                error.to_string(),
+            )
+        })?;
+        match self.denied.get(&subject) {
+            Some((until, reason)) if now < *until => {
+                Err((Outcome::Dropped(DropCause::NotAuthorized), reason.clone()))
+            }
+            _ => Ok(subject),
+        }
+    }
+
+    fn reason(&self, subject: &str, what: impl std::fmt::Display) -> String {
+        let address = address_of(&self.config.address, subject);
+        format!("address {address:?}: {what}")
+    }
+}
+
+impl Writing<'_> {
+    async fn run(
         &mut self,
-        writing: &mut Writing,
         wire: &mut Wire,
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<Served, Fault> {
-        let mut stopping = None;
+        let mut drain_until = None;
+        let mut batch = Vec::new();
         loop {
-            let now = Instant::now();
-            while writing.takes(wire)
-                && let Some((due, id)) = writing.queue.first().copied()
-                && due <= now
-            {
-                writing.queue.pop_first();
-                self.send(id, writing, wire);
+            while let Some(event) = wire.receive()? {
+                self.on_event(event, wire)?;
             }
-            self.look_at(writing, wire);
-            let asked = writing.answers.as_ref().map_or(0, |it| it.pending.len());
-            if stopping.is_some() && self.unsettled.is_empty() && asked == 0 {
+            let now = Instant::now();
+            while self.credit(wire) > 0
+                && let Some(delivery) = self.unsent.pop_front()
+            {
+                self.send(delivery, wire, now);
+            }
+            if !self.completed.is_empty() {
+                self.writer.sink.complete(self.completed.drain(..));
+            }
+            if let Some(until) = drain_until
+                && (until <= now || self.is_idle())
+            {
+                debug!(unsettled = self.in_flight.len(), "destination drained");
                 return Ok(Served::Stopped);
             }
-            let room = stopping.is_none() && self.has_room(writing) && writing.takes(wire);
-            let late = self.late(writing, wire);
-            let waits = writing.queue.first().map(|(due, _)| *due);
-            let waits = waits.filter(|due| *due > now);
-            let asked = writing
-                .answers
-                .as_mut()
-                .and_then(|it| it.pending.next_due());
-            let starved = writing.starved.map(|since| since + PATIENCE);
-            let starved = starved.filter(|due| *due > now);
-            let due = [late, waits, asked, starved, stopping];
-            let due = due.into_iter().flatten().min();
-            let due = due.unwrap_or_else(|| now + Backoff::CAP);
+            let room = self.credit(wire).min(BATCH);
+            let blocked_at = self.check_blocked(room == 0, now);
+            let due = blocked_at.into_iter().chain(drain_until).min();
+            let sink = &mut self.writer.sink;
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if stopping.is_none() => {
-                    stopping = Some(Instant::now() + drain);
-                    self.deliveries.close();
+                () = stop.cancelled(), if drain_until.is_none() => {
+                    drain_until = Some(Instant::now() + drain);
                 }
-                event = wire.next() => self.on_event(event?, writing, wire)?,
-                delivery = self.deliveries.next(), if room => {
-                    let mut next = delivery;
-                    if next.is_none() {
-                        // The route ended.
-                        stopping = Some(Instant::now() + drain);
-                    }
-                    // What is there now goes out with it.
-                    while let Some(delivery) = next {
-                        self.take(delivery, writing);
-                        next = match self.has_room(writing) {
-                            true => self.deliveries.try_next(),
-                            false => None,
-                        };
+                taken = sink.recv_many(&mut batch, room), if room > 0 && drain_until.is_none() => {
+                    self.unsent.extend(batch.drain(..));
+                    if taken.is_none() {
+                        drain_until = Some(Instant::now() + drain);
                     }
                 }
-                () = sleep_until(due) => {
-                    let now = Instant::now();
-                    if let Some(answers) = &mut writing.answers {
-                        answers.pending.check_time(now);
-                    }
-                    if stopping.is_some_and(|until| until <= now) {
-                        debug!(remaining = self.unsettled.len(), "drain timed out with unsettled messages");
-                        return Ok(Served::Stopped);
-                    }
-                    if late.is_some_and(|late| late <= now) {
-                        self.pace.gave_up();
-                        return Err(Fault::Silent);
-                    }
-                }
+                stepped = wire.step() => stepped?,
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
             }
         }
     }
 
-    /// Whether the route may begin another message.
-    fn has_room(&self, writing: &Writing) -> bool {
-        let asked = writing.answers.as_ref().map_or(0, |it| it.pending.len());
-        self.unsettled.len() < usize::from(self.config.in_flight)
-            && asked < self.config.max_pending_replies
-    }
-
-    /// When the oldest message on its way has waited for long enough. Time in which the broker reads nothing is not its delay.
-    fn late(&mut self, writing: &Writing, wire: &mut Wire) -> Option<Instant> {
-        let (_, oldest) = writing.here.first_key_value()?;
-        let oldest = self.unsettled.get_mut(oldest)?;
-        if !wire.machine().is_open(writing.link) {
-            oldest.since = Instant::now();
-        }
-        Some(self.pace.late(oldest.since))
-    }
-
-    /// Tells those who look at the route whether the broker takes messages.
-    fn look_at(&self, writing: &mut Writing, wire: &mut Wire) {
-        let now = Instant::now();
-        let starved = writing.here.is_empty() && !writing.takes(wire);
-        writing.starved = match starved {
-            true => writing.starved.or(Some(now)),
-            false => None,
-        };
-        let away = writing.starved.is_some_and(|it| it + PATIENCE <= now);
-        let reach = match away {
-            true => Reach::Away("the broker is not granting link credit"),
-            false => Reach::Here,
-        };
-        if writing.reach != reach {
-            writing.reach = reach;
-            self.metrics.set_blocked(away, now);
-            self.reach(reach);
+    /// Returns how many messages the broker and the socket take now.
+    fn credit(&self, wire: &mut Wire) -> usize {
+        match wire.has_room() && wire.machine().is_open(self.link) {
+            true => wire.machine().credit(self.link) as usize,
+            false => 0,
         }
     }
 
-    fn on_event(
-        &mut self,
-        event: Event,
-        writing: &mut Writing,
-        wire: &mut Wire,
-    ) -> Result<(), Fault> {
+    fn is_idle(&self) -> bool {
+        self.unsent.is_empty()
+            && self.in_flight.is_empty()
+            && self.replies.as_ref().is_none_or(Questions::is_empty)
+    }
+
+    /// Reports whether the broker takes messages. Returns when to check again.
+    fn check_blocked(&mut self, is_starved: bool, now: Instant) -> Option<Instant> {
+        self.starved_since = is_starved.then(|| self.starved_since.unwrap_or(now));
+        let blocked_at = self.starved_since.map(|since| since + BLOCKED_AFTER);
+        let is_blocked = blocked_at.is_some_and(|at| at <= now);
+        if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
+            let address = &self.writer.config.address;
+            let reason = format!("address {address:?}: the broker is not granting link credit");
+            self.writer.metrics.set_blocked(is_blocked, now);
+            self.writer.set_state(match is_blocked {
+                true => ConnectionState::Reconnecting(reason.into()),
+                false => ConnectionState::Connected,
+            });
+        }
+        blocked_at.filter(|_| !is_blocked)
+    }
+
+    fn on_event(&mut self, event: Event, wire: &mut Wire) -> Result<(), Fault> {
         match event {
-            Event::Settled(link, id, state) if link == writing.link => {
-                if let Some(id) = writing.here.remove(&id) {
-                    if let Some(sent) = self.unsettled.get(&id) {
-                        self.pace.heard(sent.since, Instant::now());
-                    }
-                    self.settled(id, state, writing);
+            Event::Settled(link, id, state) if link == self.link => {
+                if let Some(sent) = self.in_flight.remove(&id) {
+                    self.writer.metrics.in_flight.sub(1);
+                    self.starved_since = None;
+                    self.settled(sent, state.as_ref());
                 }
             }
             Event::Delivered(link, delivery) => {
-                let answers = writing.answers.as_mut().filter(|it| it.are_at(link));
-                if let Some(answers) = answers {
-                    let most = self.config.route.max_message_bytes;
-                    answers.take(&delivery, most, wire, &self.metrics);
+                wire.machine()
+                    .settle(link, &delivery, DeliveryState::Accepted);
+                let reply = Message::decode(&delivery.message).ok();
+                let reply = reply.zip(self.replies.as_ref());
+                if !reply.is_some_and(|(reply, requests)| requests.answered(reply)) {
+                    self.writer.metrics.reply_orphan.add(1);
                 }
             }
-            // With the link of the answers ends what it is there for.
             Event::Detached(_) => return Err(wire.detached()),
-            // Credit is looked at before every wait.
             _ => {}
         }
         Ok(())
     }
 
-    /// Returns the subject of a message, or its outcome if it cannot be sent.
-    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, Outcome> {
-        let (route, filter) = (&self.config.route, &*self.config.filter);
-        // A subject is data, unless the address makes it the name of a node.
-        let subject = spelled(route, filter, &ReservedNames::NONE, envelope, now)?;
-        let captures = Captures::new(&WEIDA, filter, envelope.topic.as_str());
-        let literal_prefix = || route.topic.literal_prefix(&captures);
-        check_destination(&self.config.address, &subject, literal_prefix)
-            .map_err(|error| Outcome::Dropped(route.reject_reserved(&error)))?;
-        Ok(subject)
-    }
-
-    /// Makes a message of a delivery, or says at once what becomes of it.
-    fn take(&mut self, delivery: Delivery, writing: &mut Writing) {
-        let now = Instant::now();
-        let wants_reply = delivery.wants_reply();
-        let deadline = delivery.deadline();
-        let (envelope, settle) = delivery.into_parts();
-        if settle.is_abandoned() {
+    fn send(&mut self, delivery: Delivery, wire: &mut Wire, now: Instant) {
+        let writer = &*self.writer;
+        let (config, envelope) = (&writer.config, &*delivery.envelope);
+        if config.route.is_request && !writer.sink.is_pending(delivery.id) {
             return;
         }
-        let route = &self.config.route;
-        let subject = match self.subject(&envelope, now) {
+        if envelope.is_expired(now) {
+            return self.completed.push((delivery.id, Outcome::Expired));
+        }
+        let subject = match writer.subject(envelope, now) {
             Ok(subject) => subject,
-            Err(outcome) => {
-                debug!(route = %route.id, ?outcome, "message not sent");
-                return settle.settle(outcome);
-            }
+            Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
-        let mut message = of_envelope(&envelope, &subject, 0, now);
-        message.header.durable |= self.config.durable;
-        if self.node().is_none() {
-            message.properties.to = Some(address_of(&self.config.address, &subject));
+        let mut message = of_envelope(envelope, &subject, 0, now);
+        message.header.durable |= config.durable;
+        if config.address.contains(SUBJECT) {
+            message.properties.to = Some(address_of(&config.address, &subject).into());
         }
         if message.properties.message_id == Value::Null {
-            // The same one for every attempt, so that a consumer can tell a second copy.
-            message.properties.message_id = Value::String(unguessable());
+            // The same for every attempt, so that a consumer can recognize a duplicate.
+            message.properties.message_id = Value::String(envelope.id.to_string().into());
         }
-        let awaiting = match &mut writing.answers {
-            Some(answers) => {
-                let until = answer_due(route, deadline, now);
-                answers.ask(&mut message, settle, until);
-                Awaiting::Request
-            }
-            None => Awaiting::without_answers(settle, wants_reply, route.ack_on),
-        };
-        let id = self.next;
-        self.next += 1;
-        let sent = Sent {
-            message,
-            awaiting,
-            expires_at: envelope.expires_at,
-            since: now,
-            tried: false,
-            returns: 0,
-        };
-        self.unsettled.insert(id, sent);
-        self.metrics.in_flight.add(1);
-        writing.queue.insert((now, id));
-    }
-
-    /// Sends a message, for the first time or again.
-    fn send(&mut self, id: u64, writing: &mut Writing, wire: &mut Wire) {
-        let now = Instant::now();
-        let Some(sent) = self.unsettled.get_mut(&id) else {
-            return;
-        };
-        // Its end came elsewhere, or its time is over: a second copy would only be one too many.
-        if sent.awaiting.is_abandoned() || sent.expires_at.is_some_and(|at| at <= now) {
-            let outcome = match sent.tried {
-                true => Outcome::Indeterminate,
-                false => Outcome::Expired,
-            };
-            return self.finish(id, outcome, writing);
-        }
-        let encoded = sent.encode(now);
-        if !wire.machine().fits(writing.link, encoded.len()) {
+        let requests = self.replies.as_ref();
+        let correlation = requests.map(|requests| requests.address_request(&mut message));
+        let bytes = encoded(&message);
+        let size = bytes.len();
+        let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;
+        // The link has credit, so only the size can be in the way.
+        let Some(id) = wire.machine().send(self.link, bytes, presettled) else {
+            let what = format!("a message of {size} bytes exceeds the link's max-message-size");
             let outcome = Outcome::Refused(Refusal::TooLarge);
-            return self.finish(id, outcome, writing);
+            return writer
+                .sink
+                .fail(delivery.id, outcome, writer.reason(&subject, what));
+        };
+        writer
+            .metrics
+            .republished
+            .add(u64::from(delivery.attempt > 0));
+        if presettled {
+            let (copies, dropped) = (1, 0);
+            return self
+                .completed
+                .push((delivery.id, Outcome::Fanned { copies, dropped }));
         }
-        // Nobody waits for its outcome, so the broker need not say it.
-        let lets_go = matches!(sent.awaiting, Awaiting::Nobody);
-        (sent.tried, sent.since) = (true, now);
-        match wire.machine().send(writing.link, encoded, lets_go) {
-            Some(_) if lets_go => self.finish(id, Outcome::Accepted, writing),
-            Some(number) => {
-                writing.here.insert(number, id);
-            }
-            None => {
-                writing.queue.insert((now, id));
-            }
+        if let Some((requests, correlation)) = requests.zip(correlation.clone()) {
+            let request = (writer.sink.completer(), delivery.id);
+            requests.open(correlation, request, config.route.max_message_bytes);
         }
+        writer.metrics.in_flight.add(1);
+        let sent = InFlight {
+            delivery,
+            subject,
+            is_durable: message.header.durable,
+            correlation,
+        };
+        self.in_flight.insert(id, sent);
     }
 
-    /// The broker says what became of a message. [amqp 5.3]
-    fn settled(&mut self, id: u64, state: Option<DeliveryState>, writing: &mut Writing) {
-        let Some(sent) = self.unsettled.get_mut(&id) else {
-            return;
-        };
-        let stores = self.config.stored && sent.message.header.durable;
-        let (untouched, here) = match state {
-            Some(DeliveryState::Accepted) => {
-                let level = match stores {
+    fn settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
+        let config = &self.writer.config;
+        if state == Some(&DeliveryState::Accepted) {
+            // A request is completed by its reply.
+            if sent.correlation.is_none() {
+                let outcome = match config.stored && sent.is_durable {
                     true => Outcome::Stored,
                     false => Outcome::Accepted,
                 };
-                return self.finish(id, level, writing);
+                let outcome = match config.route.is_request {
+                    // Without a reply address, the requester learns how far its request got.
+                    true => Outcome::Reply(Box::new(Reply {
+                        achieved: outcome.reached(),
+                        ..Reply::default()
+                    })),
+                    false => outcome,
+                };
+                self.completed.push((sent.delivery.id, outcome));
             }
-            Some(DeliveryState::Rejected(error)) => {
-                return self.finish(id, refused(error.as_ref()), writing);
-            }
-            Some(DeliveryState::Released) => (true, true),
-            Some(DeliveryState::Modified {
-                delivery_failed,
-                undeliverable_here,
-            }) => (!delivery_failed, !undeliverable_here),
-            _ => (false, true),
-        };
-        sent.returns += 1;
-        let nobody = match sent.awaiting {
-            Awaiting::Request | Awaiting::OneWay(_) => Outcome::Dropped(DropCause::NoSubscriber),
-            Awaiting::Settle(_) | Awaiting::Nobody => Outcome::Refused(Refusal::UnknownEndpoint),
-        };
-        let once = self.config.route.delivery == DeliveryClass::AtMostOnce;
-        if untouched {
-            self.metrics.unroutable.add(1);
-        }
-        if !here || (untouched && matches!(sent.awaiting, Awaiting::Request | Awaiting::OneWay(_)))
-        {
-            // No queue takes it, or nobody is there who could answer.
-            return self.finish(id, nobody, writing);
-        }
-        if once && !untouched {
-            return self.finish(id, Outcome::Indeterminate, writing);
-        }
-        if sent.returns >= self.config.max_attempts {
-            let outcome = match untouched {
-                true => nobody,
-                false => Outcome::Dropped(DropCause::AttemptsExhausted),
-            };
-            return self.finish(id, outcome, writing);
-        }
-        let doublings = (sent.returns - 1).min(16);
-        let wait = AGAIN.0.saturating_mul(1 << doublings).min(AGAIN.1);
-        writing.queue.insert((Instant::now() + wait, id));
-    }
-
-    fn finish(&mut self, id: u64, outcome: Outcome, writing: &mut Writing) {
-        let Some(sent) = self.unsettled.remove(&id) else {
             return;
-        };
-        self.metrics.in_flight.sub(1);
-        if let (Awaiting::Request, Some(answers)) = (&sent.awaiting, &mut writing.answers)
-            && !matches!(outcome, Outcome::Accepted | Outcome::Stored)
-        {
-            answers.failed(&sent.message, outcome.clone());
         }
-        sent.awaiting.settle(outcome);
+        let outcome = match state {
+            Some(DeliveryState::Released) if config.route.is_request => {
+                Outcome::Dropped(DropCause::NoSubscriber)
+            }
+            _ => not_accepted(state, &config.address, self.is_rabbitmq),
+        };
+        let is_unroutable = matches!(
+            outcome,
+            Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::NoSubscriber)
+        );
+        self.writer.metrics.unroutable.add(u64::from(is_unroutable));
+        let is_retried =
+            (is_unroutable || outcome == Outcome::Unavailable) && !config.route.is_request;
+        let what = format_args!("the broker {}", describe(state));
+        self.fail(&sent, outcome, self.writer.reason(&sent.subject, what));
+        if is_retried {
+            // Later messages of the same key must not overtake it.
+            self.unsent.retain(|later| {
+                let is_behind = later.key == sent.delivery.key;
+                self.completed
+                    .extend(is_behind.then_some((later.id, Outcome::Unavailable)));
+                !is_behind
+            });
+        }
     }
 
-    /// A connection ended: what it left without a word goes out again, or its end stays unknown.
-    fn left_over(&mut self) {
-        let repeats = self.config.route.delivery == DeliveryClass::AtLeastOnce;
-        let again = |sent: &Sent| match &sent.awaiting {
-            Awaiting::Settle(_) | Awaiting::Nobody => !sent.tried || repeats,
-            Awaiting::OneWay(_) => !sent.tried,
-            // Its requester has heard already that nobody knows.
-            Awaiting::Request => false,
-        };
-        let over = self.unsettled.iter().filter(|(_, sent)| !again(sent));
-        let over: Vec<u64> = over.map(|(id, _)| *id).collect();
-        for id in over {
-            if let Some(sent) = self.unsettled.remove(&id) {
-                self.metrics.in_flight.sub(1);
-                sent.awaiting.settle(Outcome::Indeterminate);
-            }
+    fn fail(&self, sent: &InFlight, outcome: Outcome, reason: String) {
+        if let Some((requests, correlation)) =
+            self.replies.as_ref().zip(sent.correlation.as_deref())
+        {
+            requests.close(correlation);
         }
+        self.writer.sink.fail(sent.delivery.id, outcome, reason);
+    }
+
+    /// Completes every message that is still outstanding when the link ends.
+    fn end(mut self, served: Result<Served, Fault>) -> Result<Served, Fault> {
+        let now = Instant::now();
+        let fault = served.as_ref().err();
+        let what = fault.map_or_else(|| "the gateway is shutting down".into(), Fault::to_string);
+        self.writer.metrics.set_blocked(false, now);
+        self.writer
+            .metrics
+            .in_flight
+            .sub(self.in_flight.len() as u64);
+        self.writer.sink.complete(self.completed.drain(..));
+        let denied = fault.and_then(denied_topic);
+        let is_unavailable = denied.is_none() && fault.is_some_and(is_unavailable);
+        let mut has_culprit = false;
+        for sent in self.in_flight.values() {
+            let is_once = is_sent_once(&self.writer.config.route, &sent.delivery.envelope);
+            let outcome = if denied == Some(&sent.subject) {
+                has_culprit = true;
+                Outcome::Dropped(DropCause::NotAuthorized)
+            } else if has_culprit || (is_unavailable && !is_once) {
+                // The broker processed nothing after the denied message.
+                Outcome::Unavailable
+            } else {
+                Outcome::Indeterminate
+            };
+            self.fail(sent, outcome, self.writer.reason(&sent.subject, &what));
+        }
+        let unsent = self
+            .unsent
+            .iter()
+            .map(|unsent| (unsent.id, Outcome::Unavailable));
+        self.writer.sink.complete(unsent);
+        if let Some(requests) = &self.replies {
+            requests.abandon();
+        }
+        let Some(subject) = denied.filter(|_| has_culprit) else {
+            return served;
+        };
+        let entry = (now + DENIED_FOR, self.writer.reason(subject, &what));
+        let denied = &mut self.writer.denied;
+        denied.retain(|_, (until, _)| now < *until);
+        if denied.len() < MAX_DENIED {
+            denied.insert(subject.to_owned(), entry);
+        }
+        Ok(Served::Interrupted)
     }
 }
 
-impl Writing {
-    /// Whether the broker takes a message now, and need not wait for it in one piece after the other.
-    fn takes(&self, wire: &mut Wire) -> bool {
-        let machine = wire.machine();
-        machine.credit(self.link) > 0 && machine.is_open(self.link) && wire.has_room()
+/// Returns the address for a message with this subject, which is percent-encoded.
+fn address_of(template: &str, subject: &str) -> String {
+    if !template.contains(SUBJECT) {
+        return template.to_owned();
+    }
+    let mut escaped = String::with_capacity(subject.len());
+    for byte in subject.bytes() {
+        match byte {
+            b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'-' | b'.' | b'_' | b'~' => {
+                escaped.push(char::from(byte));
+            }
+            _ => {
+                // Writing to a string cannot fail.
+                let _: std::fmt::Result = write!(escaped, "%{byte:02X}");
+            }
+        }
+    }
+    let address = template.replace(SUBJECT, &escaped);
+    match subject {
+        "" => address.trim_end_matches('/').to_owned(),
+        _ => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn amqp_4_a_subject_in_an_address_is_percent_encoded() {
+        for (subject, address) in [
+            ("eu.new", "/exchanges/events/eu.new"),
+            ("a/b c%é", "/exchanges/events/a%2Fb%20c%25%C3%A9"),
+            ("", "/exchanges/events"),
+        ] {
+            assert_eq!(address_of("/exchanges/events/{subject}", subject), address);
+        }
     }
 }

@@ -1,10 +1,11 @@
 //! Properties and headers of a 0-9-1 message to metadata and back. [amqp 6]
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::reserved::{Toward, is_of_one_protocol, is_reserved};
-use weida_bridge::{DropCause, Envelope, Meta, MetaError, MetaNames, Reply, Trace, Via};
+use weida_bridge::{DropCause, Envelope, HeaderType, Meta, MetaError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
@@ -27,8 +28,6 @@ pub(super) struct Crossing<'a> {
     pub(super) renamed: bool,
     /// Claims about the publisher cross too.
     pub(super) labels: bool,
-    /// What the route leaves behind.
-    pub(super) drop_meta: &'a MetaNames,
 }
 
 /// What did not cross, to be counted.
@@ -70,10 +69,9 @@ impl Crossing<'_> {
             (APP_ID, text(&properties.app_id)),
             (TIMESTAMP, number(properties.timestamp)),
         ] {
-            if let Some(value) = self.text(value.as_deref(), &mut left_out)
-                && !self.stays(name)
-            {
-                self.push(&mut envelope.meta, name, value, &mut left_out)?;
+            if let Some(value) = self.text(value.as_deref(), &mut left_out) {
+                let pushed = envelope.meta.push(name, value);
+                pushed.map_err(|_too_large| DropCause::MetaTooLarge)?;
             }
         }
         self.headers(envelope, &mut left_out)?;
@@ -101,15 +99,10 @@ impl Crossing<'_> {
                 // The broker's own, told below.
                 ("x-delivery-count" | "x-death", _) => {}
                 (name, _) if is_forged(name) => left_out.reserved += 1,
-                (name, _) if self.stays(name) => {}
                 (name, value) => {
-                    let (text, letter) = spell(value);
-                    self.push(&mut envelope.meta, name, &text, left_out)?;
-                    if let Some(letter) = letter {
-                        let tag = format!("{TAG}{name}");
-                        let letter = letter.encode_utf8(&mut [0; 4]).to_owned();
-                        self.push(&mut envelope.meta, &tag, &letter, left_out)?;
-                    }
+                    let (text, value_type) = spell(value);
+                    let pushed = envelope.meta.push_typed(name, text, value_type);
+                    pushed.map_err(|_too_large| DropCause::MetaTooLarge)?;
                 }
             }
         }
@@ -121,7 +114,11 @@ impl Crossing<'_> {
     fn inform(&self, meta: &mut Meta) {
         let message = self.message;
         let properties = &message.properties;
-        let header = |name| properties.header(name).map(|value| spell(value).0);
+        let header = |name| {
+            properties
+                .header(name)
+                .map(|value| spell(value).0.into_owned())
+        };
         let text = |it: &str| (!it.is_empty() && !it.contains(NO_TEXT)).then(|| it.to_owned());
         let owned = |it: &Option<Box<str>>| it.as_deref().and_then(text);
         let user_id = owned(&properties.user_id).filter(|_| self.labels);
@@ -139,37 +136,16 @@ impl Crossing<'_> {
             ("amqp.delivery-count", header("x-delivery-count")),
             ("amqp.death", header("x-death")),
         ] {
-            if let Some(value) = value.filter(|_| !self.stays(name)) {
+            if let Some(value) = value {
                 let _: Result<(), MetaError> = meta.push(name, value);
             }
         }
-    }
-
-    fn stays(&self, name: &str) -> bool {
-        !self.drop_meta.is_empty() && self.drop_meta.contains(name)
     }
 
     fn text<'t>(&self, text: Option<&'t str>, left_out: &mut LeftOut) -> Option<&'t str> {
         let odd = text.is_some_and(|text| text.contains(NO_TEXT));
         left_out.others += u64::from(odd);
         text.filter(|_| !odd)
-    }
-
-    fn push(
-        &self,
-        meta: &mut Meta,
-        name: &str,
-        value: &str,
-        left_out: &mut LeftOut,
-    ) -> Result<(), DropCause> {
-        match meta.push(name, value) {
-            Ok(()) => Ok(()),
-            Err(_) if self.drop_meta.is_empty() => Err(DropCause::MetaTooLarge),
-            Err(_) => {
-                left_out.others += 1;
-                Ok(())
-            }
-        }
     }
 }
 
@@ -219,7 +195,15 @@ impl Spelling {
         };
         let mut left_out = 0;
         let mut headers = Table::new();
-        for (name, value) in meta.iter() {
+        // Version 0.2 put a header's type in a second entry. Its spools and gateways still have them.
+        let tags = meta.iter().filter_map(|(name, code)| {
+            Some((
+                name.strip_prefix(TAG)?,
+                HeaderType::from_code(*code.as_bytes().first()?),
+            ))
+        });
+        let tags: HashMap<&str, HeaderType> = tags.collect();
+        for (name, value, value_type) in meta.iter_typed() {
             let owned = || Some(Box::from(value));
             match name {
                 CONTENT_ENCODING => properties.content_encoding = owned(),
@@ -231,8 +215,7 @@ impl Spelling {
                 "CC" | "BCC" if !self.allow_cc => left_out += 1,
                 _ if is_reserved(name, Toward::Foreign) || is_of_one_protocol(name) => {}
                 _ => {
-                    let tag = meta.get(&format!("{TAG}{name}"));
-                    let typed = tag.and_then(|letter| read(value, letter));
+                    let typed = read(value, tags.get(name).copied().unwrap_or(value_type));
                     headers.push((name.into(), typed.unwrap_or_else(|| value.into())));
                 }
             }
@@ -272,12 +255,8 @@ pub(super) fn to_reply(message: Received) -> Reply {
         if &**name == VIA || is_forged(name) || name.contains(NO_TEXT) {
             continue;
         }
-        let (text, letter) = spell(value);
-        let pushed = reply.meta.push(&**name, text);
-        let tagged = letter.map_or(Ok(()), |letter| {
-            reply.meta.push(format!("{TAG}{name}"), letter.to_string())
-        });
-        if pushed.and(tagged).is_err() {
+        let (text, value_type) = spell(value);
+        if reply.meta.push_typed(name, text, value_type).is_err() {
             break;
         }
     }
@@ -301,12 +280,10 @@ pub(super) fn cc_keys(properties: &Properties) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use weida_bridge::RouteId;
-    use weida_core::Topic;
+    use weida_bridge::Topic;
 
     use super::*;
 
-    static NOTHING: std::sync::LazyLock<MetaNames> = std::sync::LazyLock::new(MetaNames::default);
     const SPELLING: Spelling = Spelling {
         persistent: true,
         allow_cc: false,
@@ -323,8 +300,7 @@ mod tests {
     }
 
     fn envelope() -> Envelope {
-        let topic = Topic::new("a").unwrap();
-        Envelope::new(RouteId::new("r"), topic, Bytes::new(), Instant::now())
+        Envelope::new(Topic::default(), Bytes::new(), Instant::now())
     }
 
     #[test]
@@ -354,7 +330,6 @@ mod tests {
             message,
             renamed: false,
             labels: false,
-            drop_meta: &NOTHING,
         };
         let left_out = crossing.fill(&mut envelope)?;
         Ok((envelope, left_out))
@@ -385,7 +360,7 @@ mod tests {
         let (crossed, left_out) = cross(&received(sent.clone())).unwrap();
         assert_eq!(left_out, LeftOut::default());
         assert_eq!(crossed.meta.get("count"), Some("5"));
-        assert_eq!(crossed.meta.get("amqp.t.count"), Some("I"));
+        assert_eq!(crossed.meta.get("amqp.t.count"), None);
         assert_eq!(crossed.meta.get("amqp.exchange"), Some("orders"));
         assert_eq!(crossed.trace.as_ref().unwrap().parent, trace);
         let (back, left_out) = SPELLING.of_envelope(&crossed, crossed.received_at);
@@ -406,7 +381,6 @@ mod tests {
             message: &message,
             renamed: false,
             labels: true,
-            drop_meta: &NOTHING,
         };
         crossing.fill(&mut labelled).unwrap();
         assert_eq!(labelled.meta.get("amqp.user-id"), Some("root"));
@@ -438,9 +412,9 @@ mod tests {
     }
 
     #[test]
-    fn amqp_17_more_headers_than_cross_or_names_that_are_no_text_end_the_message() {
+    fn amqp_17_headers_beyond_the_size_limit_or_names_that_are_no_text_end_the_message() {
         let with = |count: usize, name: &str| {
-            let header = |n: usize| (format!("{name}{n}").into(), Value::from("v"));
+            let header = |n: usize| (format!("{name}{n}").into(), Value::I32(7));
             cross(&received(Properties {
                 headers: (0..count).map(header).collect(),
                 persistent: true,
@@ -448,9 +422,18 @@ mod tests {
             }))
             .map(|(crossed, _)| crossed.meta.len())
         };
-        assert_eq!(with(32, "k"), Ok(32), "what only informs gives way");
-        assert_eq!(with(33, "k"), Err(DropCause::MetaTooLarge));
+        assert_eq!(with(1000, "k"), Ok(1001), "and `amqp.exchange`");
+        assert_eq!(with(20_000, "k"), Err(DropCause::MetaTooLarge));
         assert_eq!(with(1, "\u{1a}"), Err(DropCause::BadPayload));
+    }
+
+    #[test]
+    fn type_entries_of_older_gateways_are_understood() {
+        let mut old = envelope();
+        old.meta.push("count", "5").unwrap();
+        old.meta.push("amqp.t.count", "I").unwrap();
+        let (properties, _) = SPELLING.of_envelope(&old, old.received_at);
+        assert_eq!(properties.headers, [("count".into(), Value::I32(5))]);
     }
 
     #[test]

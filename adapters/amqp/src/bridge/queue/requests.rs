@@ -1,31 +1,36 @@
 //! Requests of weida peers to 0-9-1 responders, and the answers that come back. [amqp 7]
 
-use tokio::time::Instant;
-use weida_bridge::fabric::Settle;
-use weida_bridge::{Outcome, Refusal};
+use std::collections::HashMap;
+use std::task::{Context, Poll};
+
+use weida_bridge::{Completer, DeliveryId, Outcome, Refusal};
 
 use super::properties::to_reply;
 use crate::amqp091::{
-    BrokerMetrics, Channel, Consume, Consumer, Delivered, Fault, Pending, Properties, Queue,
-    Received, ReplyVia, Topology, Value,
+    Channel, Consume, Consumer, Delivered, Fault, Properties, Queue, Received, ReplyVia, Topology,
+    Value,
 };
-use crate::bridge::names::ERROR;
-use crate::bridge::settle::of_word;
+use crate::bridge::names::{ERROR, outcome_of_error};
 use crate::bridge::text::unguessable;
 
 /// RabbitMQ's name for "back to this channel": no queue is made for it.
 const DIRECT: &str = "amq.rabbitmq.reply-to";
 
-/// Where answers come in on one channel, and who waits for them.
+/// The smallest number of pending requests at which the timed-out ones are removed.
+const MIN_PRUNE_AT: usize = 64;
+
+/// The reply consumer of one channel, and the requests that wait for it.
 #[derive(Debug)]
-pub(super) struct Answers {
+pub(super) struct Replies {
     consumer: Consumer,
-    /// What responders answer to.
+    /// The `reply-to` of requests.
     address: Box<str>,
-    pub(super) pending: Pending,
+    /// Requests by correlation ID: at most twice as many as the route's `max_pending_replies`.
+    pending: HashMap<Box<str>, DeliveryId>,
+    prune_at: usize,
 }
 
-impl Answers {
+impl Replies {
     /// Reads the address of answers; `None` for a route whose requests have none.
     pub(super) async fn open(channel: &Channel, via: &ReplyVia) -> Result<Option<Self>, Fault> {
         let address: Box<str> = match via {
@@ -51,40 +56,61 @@ impl Answers {
         Ok(Some(Self {
             consumer,
             address,
-            pending: Pending::default(),
+            pending: HashMap::new(),
+            prune_at: MIN_PRUNE_AT,
         }))
     }
 
-    /// Addresses a request and remembers who asks.
-    pub(super) fn ask(&mut self, properties: &mut Properties, settle: Settle, until: Instant) {
-        let correlation = unguessable();
+    /// Sets the reply address of a request and returns its new correlation ID.
+    pub(super) fn expect(
+        &mut self,
+        id: DeliveryId,
+        properties: &mut Properties,
+        route: &Completer,
+    ) -> Box<str> {
+        if self.pending.len() >= self.prune_at {
+            self.prune_at = MIN_PRUNE_AT.max(2 * self.prune(route));
+        }
+        let correlation_id = unguessable();
         properties.reply_to = Some(self.address.clone());
-        properties.correlation_id = Some(correlation.clone());
-        self.pending.open(correlation, settle, until);
+        properties.correlation_id = Some(correlation_id.clone());
+        self.pending.insert(correlation_id.clone(), id);
+        correlation_id
     }
 
-    /// The next message at the address; `None` when the broker ended the reading.
-    ///
-    /// # Cancel safety
-    /// Safe.
-    pub(super) async fn next(&mut self) -> Option<Result<Delivered, Fault>> {
-        self.consumer.next().await
+    /// Removes the requests that the route has timed out. Returns how many remain.
+    pub(super) fn prune(&mut self, route: &Completer) -> usize {
+        self.pending.retain(|_, id| route.is_pending(*id));
+        self.pending.len()
     }
 
-    /// Gives an answer to whoever asked. The first one wins.
-    pub(super) fn take(&mut self, answer: Received, max_bytes: usize, metrics: &BrokerMetrics) {
-        let correlation = answer.properties.correlation_id.as_deref();
-        match correlation.and_then(|it| self.pending.answered(it)) {
-            Some(settle) => settle.settle(outcome(answer, max_bytes)),
-            None => metrics.reply_orphan.add(1),
-        }
+    /// Polls for the next reply. Fails if the broker has cancelled the consumer.
+    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Delivered, Fault>> {
+        self.consumer
+            .poll_next(cx)
+            .map(|next| next.unwrap_or(Err(Fault::Lost)))
     }
 
-    /// No queue takes the request, or the broker refuses it: nobody will answer.
-    pub(super) fn failed(&mut self, correlation: &str, outcome: Outcome) {
-        if let Some(settle) = self.pending.answered(correlation) {
-            settle.settle(outcome);
-        }
+    /// Matches a reply to its request. The first reply wins.
+    pub(super) fn take(
+        &mut self,
+        reply: Received,
+        max_bytes: usize,
+    ) -> Option<(DeliveryId, Outcome)> {
+        let id = self
+            .pending
+            .remove(reply.properties.correlation_id.as_deref()?)?;
+        Some((id, outcome(reply, max_bytes)))
+    }
+
+    /// Removes a request that will get no reply.
+    pub(super) fn forget(&mut self, correlation_id: &str) {
+        self.pending.remove(correlation_id);
+    }
+
+    /// Removes and returns all requests.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = DeliveryId> {
+        self.pending.drain().map(|(_, id)| id)
     }
 }
 
@@ -94,7 +120,7 @@ fn outcome(answer: Received, max_bytes: usize) -> Outcome {
     }
     // Another gateway says so that it has no answer.
     if let Some(Value::Text(word)) = answer.properties.header(ERROR) {
-        return of_word(word);
+        return outcome_of_error(word);
     }
     Outcome::Reply(Box::new(to_reply(answer)))
 }

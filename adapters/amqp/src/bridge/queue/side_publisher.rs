@@ -1,4 +1,4 @@
-//! What a route that reads a queue publishes itself: replies and copies of dead letters. [amqp 7] [amqp 13]
+//! What a route that reads a queue publishes itself: replies. [amqp 7]
 //!
 //! On the connection that publishes, never on the one that reads: a broker short of memory stops reading the former, and the
 //! acknowledgements of the latter must go on.
@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use weida_bridge::Backoff;
 
-use crate::amqp091::{Answer, Channel, ConnectionState, Fault, Properties};
+use crate::amqp091::{Answer, Channel, Fault, LinkState, Properties};
 use crate::bridge::text::unguessable;
 
 /// Longest wait for a confirmation.
@@ -19,12 +19,12 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(30);
 /// A channel that is opened when it is needed first, and anew when it broke.
 #[derive(Debug)]
 pub(crate) struct SidePublisher {
-    state: watch::Receiver<ConnectionState>,
+    state: watch::Receiver<LinkState>,
     open: Mutex<Option<(u64, Channel)>>,
 }
 
 impl SidePublisher {
-    pub(crate) fn new(state: watch::Receiver<ConnectionState>) -> Self {
+    pub(crate) fn new(state: watch::Receiver<LinkState>) -> Self {
         Self {
             state,
             open: Mutex::new(None),
@@ -32,14 +32,13 @@ impl SidePublisher {
     }
 
     /// Publishes a message that has to go somewhere, and hears whether it did.
-    pub(super) async fn publish(
+    async fn publish(
         &self,
         exchange: &str,
         routing_key: &str,
-        mut properties: Properties,
+        properties: Properties,
         payload: Bytes,
     ) -> Result<Answer, Fault> {
-        properties.message_id.get_or_insert_with(unguessable);
         let (generation, channel) = self.channel().await?;
         let confirmed = channel.publish(exchange, routing_key, true, properties, payload);
         let answer = timeout(CONFIRM_WITHIN, confirmed).await;
@@ -76,7 +75,7 @@ impl SidePublisher {
             }
             let wait = sleep(backoff.next(&mut rand::rng()));
             wait.await;
-            let open = state.wait_for(|state| state.connection.is_some() && !state.blocked);
+            let open = state.wait_for(|state| state.usable().is_some());
             if open.await.is_err() {
                 return Err(Fault::Lost);
             }
@@ -85,8 +84,7 @@ impl SidePublisher {
 
     async fn channel(&self) -> Result<(u64, Channel), Fault> {
         let state = self.state.borrow().clone();
-        let connection = state.connection.filter(|_| !state.blocked);
-        let connection = connection.ok_or(Fault::Lost)?;
+        let connection = state.usable().ok_or(Fault::Lost)?;
         let mut open = self.open.lock().await;
         if let Some((generation, channel)) = &*open
             && *generation == state.generation

@@ -1,307 +1,246 @@
-//! A queue into its route. [amqp 5.1] [amqp 13]
+//! The route source that consumes a queue.
 //!
-//! A delivery is settled on the channel that brought it, after the route's outcome and never before; with the channel ends
-//! everything that was begun on it, and the broker delivers it again.
+//! Deliveries are acknowledged on the channel that delivered them. When that channel closes, the
+//! broker puts the unacknowledged ones back in their original order. A quorum queue counts each
+//! return against the message's delivery limit, so the source returns messages as rarely as it can.
 
-mod reading;
+mod session;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::fabric::RouteFuture;
 use weida_bridge::{
-    Backoff, BoxFuture, Captures, DeliveryClass, Direction, DropCause, Envelope, Fabric,
-    FabricError, Ledger, NameError, NoAnswer, Outcome, Reach, RouteId, RouteService, SessionRef,
+    AckTag, Backoff, ConnectionState, DeliveryClass, DropCause, Envelope, Fabric, FabricError,
+    SessionRef, SourceHandle, Topic,
 };
-use weida_core::Topic;
 
-use super::properties::{Crossing, LeftOut, Spelling, of_error};
-use super::reach_of;
+use self::session::{End, Session};
+use super::properties::{Crossing, LeftOut};
 use super::side_publisher::SidePublisher;
+use super::{failure_state, next_connection, reopen_backoff};
 use crate::amqp091::{
-    Answer, Attempts, BrokerMetrics, Connection, ConnectionState, Consume, Fault, NO_TEXT,
-    QueueSource, Received, StreamOffset, Value,
+    BrokerMetrics, Channel, Connection, Consume, Fault, LinkState, NO_TEXT, Queue, QueueSource,
+    Received, StreamOffset, Value,
 };
 use crate::bridge::names::AMQP;
-use crate::bridge::settle::Wanted;
-use crate::bridge::window::Held;
-use reading::{End, Reading};
 
-/// One route that reads a queue.
+const STREAM_OFFSET: &str = "x-stream-offset";
+
+/// The source of one route.
 pub(crate) struct Source {
     config: QueueSource,
-    fabric: Arc<dyn Fabric>,
-    service: RouteService,
-    ledger: Arc<Ledger>,
+    handle: SourceHandle,
     metrics: Arc<BrokerMetrics>,
-    state: watch::Receiver<ConnectionState>,
+    link: watch::Receiver<LinkState>,
     side_publisher: Arc<SidePublisher>,
-    attempts: Attempts,
-    shown: Arc<SessionRef>,
-    /// Where reading a stream goes on, which the broker does not remember for us.
+    origin: Arc<SessionRef>,
+    backoff: Backoff,
+    /// The topic of the previous message, which the next one usually shares.
+    last_topic: Topic,
+    /// The offset of the last message from a stream queue. The broker does not store it.
     offset: Option<u64>,
 }
 
-/// Why the reading of a queue ended.
-enum Over {
-    /// We were told to.
-    Stopped,
-    /// The broker ended it, as it does when the queue goes.
-    Cancelled,
-    /// A message cannot be delivered, and the route is told to stop at it.
-    Halted,
-}
-
 impl Source {
-    /// Takes the route's service from the fabric.
+    /// Attaches to the route in `fabric`.
     pub(crate) fn new(
         config: QueueSource,
-        fabric: &Arc<dyn Fabric>,
+        fabric: &dyn Fabric,
         metrics: &Arc<BrokerMetrics>,
-        state: watch::Receiver<ConnectionState>,
+        link: watch::Receiver<LinkState>,
         side_publisher: Arc<SidePublisher>,
-        shown: Arc<SessionRef>,
+        origin: Arc<SessionRef>,
     ) -> Result<Self, FabricError> {
         Ok(Self {
-            service: fabric.ingress(&config.route.id)?,
-            ledger: fabric.ledger(&config.route.id)?,
-            fabric: Arc::clone(fabric),
+            handle: fabric.source(&config.route.id)?,
             metrics: Arc::clone(metrics),
-            state,
+            link,
             side_publisher,
-            attempts: Attempts::default(),
-            shown,
+            origin,
+            backoff: reopen_backoff(),
+            last_topic: Topic::new(&AMQP, ""),
             offset: None,
             config,
         })
     }
 
-    /// Reads the queue on every connection there is until `stop`; then what is on its way has `drain` to finish.
+    /// Consumes the queue until `stop`. Messages at the destination then have `drain` to finish.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
-        let mut backoff = Backoff::default();
-        while let Some(connection) = self.connection(&stop).await {
-            let begun = Instant::now();
-            let over = self.read(&connection, &stop, drain).await;
+        loop {
+            let handle = &self.handle;
+            let connection = next_connection(&mut self.link, |state| handle.set_state(state));
+            let Some(Some((connection, generation))) = stop.run_until_cancelled(connection).await
+            else {
+                return;
+            };
+            let end = self.consume(&connection, generation, &stop, drain).await;
             drop(connection);
-            if begun.elapsed() > Backoff::CAP {
-                backoff.reset();
-            }
-            match over {
-                Ok(Over::Stopped) => break,
-                Ok(Over::Halted) => {
-                    self.problem("stopped at an undeliverable message", true);
-                    stop.cancelled().await;
-                    break;
-                }
-                Ok(Over::Cancelled) => {
+            match end {
+                Ok(End::Stopped) => break,
+                Ok(End::Released) | Err(Fault::Lost) => {}
+                Ok(End::Cancelled) => {
                     self.metrics.consumer_cancelled.add(1);
-                    self.problem("the broker cancelled the consumer", false);
+                    let queue = &self.config.queue;
+                    let reason = format!("the broker cancelled the consumer of queue {queue:?}");
+                    self.report(ConnectionState::Reconnecting(reason.into()));
                 }
-                Err(Fault::Lost) => {}
-                Err(fault) => self.failed(&fault),
+                Err(fault) => {
+                    let action = format!("consume from queue {:?}", self.config.queue);
+                    self.report(failure_state(&action, &fault));
+                }
             }
-            let wait = sleep(backoff.next(&mut rand::rng()));
-            if stop.run_until_cancelled(wait).await.is_none() {
+            self.metrics
+                .settle_stale
+                .add(self.handle.outstanding() as u64);
+            // At-most-once messages in the backlog are already acknowledged, and have no tags.
+            if !self.is_at_most_once() || self.config.route.is_request {
+                self.handle.reset();
+            }
+            let delay = sleep(self.backoff.next(&mut rand::rng()));
+            if stop.run_until_cancelled(delay).await.is_none() {
                 break;
             }
         }
-        self.fabric.reach(
-            self.id(),
-            Direction::Ingress,
-            Reach::Away("the gateway is shutting down"),
-        );
+        self.handle.reset();
     }
 
-    const fn id(&self) -> &RouteId {
-        &self.config.route.id
-    }
-
-    /// The open connection; waits for one. `None` when we stop.
-    async fn connection(&mut self, stop: &CancellationToken) -> Option<Arc<Connection>> {
-        loop {
-            let state = self.state.borrow_and_update().clone();
-            if let Some(connection) = state.connection {
-                return Some(connection).filter(|_| !stop.is_cancelled());
-            }
-            let reach = match state.broken {
-                true => Reach::Broken(state.away),
-                false => Reach::Away(state.away),
-            };
-            self.fabric
-                .reach(&self.config.route.id, Direction::Ingress, reach);
-            stop.run_until_cancelled(self.state.changed()).await?.ok()?;
-        }
-    }
-
-    fn problem(&self, why: &'static str, broken: bool) {
-        if self.metrics.set_problem(self.id(), Some(why)) {
-            warn!(route = %self.id(), reason = why, "cannot consume from queue");
-        }
-        let reach = match broken {
-            true => Reach::Broken(why),
-            false => Reach::Away(why),
+    fn report(&self, state: ConnectionState) {
+        let route = &self.config.route.id;
+        let problem = match &state {
+            ConnectionState::Connected => None,
+            ConnectionState::Reconnecting(why) | ConnectionState::Failed(why) => Some(&**why),
         };
-        self.fabric.reach(self.id(), Direction::Ingress, reach);
-    }
-
-    fn failed(&self, fault: &Fault) {
-        let said = fault.to_string();
-        if self.metrics.set_problem(self.id(), Some(&said)) {
-            warn!(route = %self.id(), error = said, "cannot consume from queue");
+        if self.metrics.set_problem(route, problem) && problem.is_some() {
+            warn!(%route, error = problem, "cannot consume from queue");
         }
-        self.fabric
-            .reach(self.id(), Direction::Ingress, reach_of(fault));
+        self.handle.set_state(state);
     }
 
-    /// Reads the queue on one channel.
-    async fn read(
+    /// Consumes the queue on a new channel, and closes that channel.
+    async fn consume(
         &mut self,
         connection: &Connection,
+        generation: u64,
         stop: &CancellationToken,
         drain: Duration,
-    ) -> Result<Over, Fault> {
-        let channel = connection.channel().await?;
-        let queue = &self.config.queue;
-        let queue = self.config.topology.prepare_queue(&channel, queue).await?;
-        // Before the consumer, or the first deliveries would know no bound.
-        channel.prefetch(self.config.prefetch).await?;
-        let consumer = channel.consume(&queue, self.how()).await?;
-        self.metrics.set_problem(self.id(), None);
-        self.fabric
-            .reach(self.id(), Direction::Ingress, Reach::Here);
-        info!(route = %self.id(), %queue, "source ready");
-        let mut reading = Reading::new(self, consumer);
-        let over = reading.run(&channel, stop, drain).await;
-        reading.end();
-        channel.close().await;
-        over
-    }
-
-    fn how(&self) -> Consume {
-        let offset = match (self.offset, self.config.stream_offset) {
-            (Some(last), Some(_)) => Some(Value::I64(i64::try_from(last + 1).unwrap_or(i64::MAX))),
-            (None, Some(StreamOffset::First)) => Some("first".into()),
-            (None, Some(StreamOffset::Last)) => Some("last".into()),
-            (None, Some(StreamOffset::Next)) => Some("next".into()),
-            (None, Some(StreamOffset::At(at))) => {
-                Some(Value::I64(i64::try_from(at).unwrap_or(i64::MAX)))
-            }
-            (_, None) => None,
+    ) -> Result<End, Fault> {
+        let Some(opened) = stop.run_until_cancelled(self.open(connection)).await else {
+            return Ok(End::Stopped);
         };
+        let (channel, queue) = opened?;
+        let mut session = Session::new(self, &channel, &queue);
+        let end = session.run(generation, stop, drain).await;
+        // Closing ends the consumer and returns its messages in one step, so the next consumer of
+        // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
+        channel.close().await;
+        drop(session);
+        end
+    }
+
+    /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may choose.
+    async fn open(&self, connection: &Connection) -> Result<(Channel, Box<str>), Fault> {
+        let channel = connection.channel().await?;
+        let config = &self.config;
+        let queue = config
+            .topology
+            .prepare_queue(&channel, &config.queue)
+            .await?;
+        channel.prefetch(config.prefetch).await?;
+        info!(route = %config.route.id, %queue, "source ready");
+        Ok((channel, queue))
+    }
+
+    fn consume_options(&self) -> Consume {
+        let number = |offset: u64| Value::I64(i64::try_from(offset).unwrap_or(i64::MAX));
+        let offset = self
+            .config
+            .stream_offset
+            .map(|start| match (self.offset, start) {
+                (Some(last), _) => number(last + 1),
+                (None, StreamOffset::First) => "first".into(),
+                (None, StreamOffset::Last) => "last".into(),
+                (None, StreamOffset::Next) => "next".into(),
+                (None, StreamOffset::At(offset)) => number(offset),
+            });
         Consume {
-            no_ack: false,
-            exclusive: false,
-            arguments: offset
-                .map(|it| ("x-stream-offset".into(), it))
-                .into_iter()
-                .collect(),
+            arguments: Vec::from_iter(offset.map(|offset| (STREAM_OFFSET.into(), offset))),
+            ..Consume::default()
         }
     }
 
-    fn wanted(&self) -> Wanted {
-        Wanted {
-            ack_on: self.config.route.ack_on,
-            lets_go: self.at_most_once(),
-        }
-    }
-
-    fn at_most_once(&self) -> bool {
+    fn is_at_most_once(&self) -> bool {
         self.config.route.delivery == DeliveryClass::AtMostOnce
     }
 
-    /// What goes through the route; an error is the cause that ends the message.
-    fn envelope(&self, held: &Held) -> Result<Envelope, DropCause> {
-        let (route, message) = (&self.config.route, &held.message);
-        if message.payload.len() > route.max_message_bytes {
-            return Err(DropCause::TooLarge);
+    /// Returns whether the source should stop consuming and return its messages to the queue.
+    fn should_release(&self) -> bool {
+        // The broker deletes an auto-delete queue, and its messages, with its last consumer.
+        let would_vanish = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
+        let config = &self.config;
+        self.handle.is_suspended()
+            && !config
+                .topology
+                .queue(&config.queue)
+                .is_some_and(would_vanish)
+    }
+
+    /// Converts a message and hands it to the route.
+    fn push(&mut self, tag: Option<AckTag>, message: &Received, now: Instant) {
+        if self.config.stream_offset.is_some()
+            && let Some(Value::I64(offset)) = message.properties.header(STREAM_OFFSET)
+        {
+            self.offset = u64::try_from(*offset).ok();
         }
-        if message.routing_key.contains(NO_TEXT) {
-            return Err(DropCause::BadName);
+        if self.last_topic.as_str() != &*message.routing_key {
+            self.last_topic = Topic::new(&AMQP, &*message.routing_key);
         }
-        let payload = message.payload.clone();
-        let now = Instant::now();
-        let mut envelope = Envelope::new(route.id.clone(), Topic::default(), payload, now);
+        let mut envelope = Envelope::new(self.last_topic.clone(), message.payload.clone(), now);
+        envelope.at_most_once = self.is_at_most_once();
+        envelope.redeliverable = !envelope.at_most_once;
+        envelope.session = Some(Arc::clone(&self.origin));
+        match self.fill(message, &mut envelope) {
+            Ok(()) => self.handle.push(tag, envelope),
+            Err((cause, reason)) => {
+                envelope.expires_at = None;
+                self.handle.reject(tag, envelope, cause, reason);
+            }
+        }
+    }
+
+    /// Copies the properties and headers. On error, `envelope` has those that could be converted.
+    fn fill(&self, message: &Received, envelope: &mut Envelope) -> Result<(), (DropCause, String)> {
+        let route = &self.config.route;
         let crossing = Crossing {
             message,
             renamed: !route.topic.is_identity(),
             labels: route.labels,
-            drop_meta: &self.config.drop_meta,
         };
-        let left_out = crossing.fill(&mut envelope)?;
-        self.metrics.reserved_meta_removed.add(left_out.reserved);
-        self.metrics.meta_left_out.add(left_out.others);
-        let captures =
-            Captures::new(&AMQP, &self.config.filter, &message.routing_key).meta(&envelope.meta);
-        let topic = route.topic.render(&captures);
-        let topic = topic.map_err(|error: NameError| error.cause())?;
-        envelope.topic = Topic::new(topic).map_err(|_too_long| DropCause::NameTooLong)?;
-        envelope.attempt = self.attempts.before(message);
-        envelope.at_most_once = self.at_most_once();
-        if !envelope.at_most_once {
-            envelope.abandoned = Some(held.abandoned.clone());
-        }
-        envelope.session = Some(Arc::clone(&self.shown));
-        Ok(envelope)
-    }
-
-    /// What can be kept of a message that does not fit into its route.
-    fn remains(&self, message: &Received) -> Envelope {
-        let route = &self.config.route;
-        let topic = Topic::new(&*message.routing_key).unwrap_or_default();
-        let payload = message.payload.clone();
-        let mut envelope = Envelope::new(route.id.clone(), topic, payload, Instant::now());
-        let crossing = Crossing {
-            message,
-            renamed: true,
-            labels: route.labels,
-            drop_meta: &self.config.drop_meta,
-        };
-        // As many of its headers as there is room for.
-        let _: Result<LeftOut, DropCause> = crossing.fill(&mut envelope);
-        envelope.expires_at = None;
-        envelope.attempt = self.attempts.before(message);
-        envelope.at_most_once = self.at_most_once();
-        envelope
-    }
-
-    /// The answer of a request goes to its requester, then the request is settled.
-    fn answer(
-        &self,
-        message: &Received,
-        reply_to: Box<str>,
-        called: RouteFuture,
-    ) -> BoxFuture<'static, End> {
-        let correlation = message.properties.correlation_id.clone();
-        let side_publisher = Arc::clone(&self.side_publisher);
-        let metrics = Arc::clone(&self.metrics);
-        let within = self.config.route.timeout.unwrap_or(ANSWER_WITHIN);
-        Box::pin(async move {
-            let result = called.await;
-            let (mut properties, payload) = match &result {
-                Ok(Outcome::Reply(reply)) => (REPLY.of_reply(reply), reply.payload.clone()),
-                failed => (of_error(NoAnswer::of(failed).as_str()), Bytes::new()),
+        let left_out = crossing.fill(envelope).map_err(|cause| {
+            let reason = match cause {
+                DropCause::MetaTooLarge => "the headers are too large",
+                _ => "the headers are malformed, or a header name is not UTF-8",
             };
-            properties.correlation_id = correlation;
-            let answered = side_publisher.insist("", &reply_to, properties, payload);
-            // The requester is gone, or its queue is full: its own affair, and no reason to ask again.
-            if !matches!(timeout(within, answered).await, Ok(Ok(Answer::Confirmed))) {
-                metrics.reply_undeliverable.add(1);
-            }
-            End::Answered
-        })
+            (cause, reason.to_owned())
+        })?;
+        if left_out != LeftOut::default() {
+            self.metrics.reserved_meta_removed.add(left_out.reserved);
+            self.metrics.meta_left_out.add(left_out.others);
+        }
+        let (size, limit) = (message.payload.len(), route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, reason));
+        }
+        if message.routing_key.contains(NO_TEXT) {
+            return Err((
+                DropCause::BadName,
+                "the routing key is not UTF-8".to_owned(),
+            ));
+        }
+        Ok(())
     }
 }
-
-/// How long an answer waits for the broker where the route says nothing.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-
-/// Answers are of no use after the requester's connection ended.
-const REPLY: Spelling = Spelling {
-    persistent: false,
-    allow_cc: false,
-};

@@ -1,139 +1,123 @@
-//! Messages of the broker: to the routes, and their acknowledgements in the order they came. [MQTT5 4.6] [mqtt 13]
+//! Hands the broker's messages to the routes, and acknowledges them in order (MQTT 5.0 §4.6).
+
+use std::task::Context;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tracing::debug;
+use tracing::{debug, warn};
+use weida_bridge::AckTag;
 
 use super::{Driver, End};
-use crate::client::ends::Ends;
-use crate::client::inbox::Arrival;
+use crate::bridge::{Incoming, Routed};
+use crate::client::inbox::Disposition;
+use crate::client::memory::Memory;
 use crate::codec::{PacketId, Publish, QoS, ReasonCode, SubscriptionId, TopicName};
-use crate::io::{Intake, Offered, RefusedPublish, Verdict};
-use crate::metrics::{Cause, PublishResult};
+use crate::metrics::PublishResult;
+use crate::session::Token;
 
-/// Payloads below this are copied out of the read buffer, so that a small message that waits does not keep 64 KiB alive.
+/// Smaller payloads are copied, so that a waiting message does not keep the read buffer alive.
 const DETACH_BELOW: usize = 16 << 10;
 
-impl<S, E> Driver<'_, S, E>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-    E: Ends,
-{
-    pub(super) fn on_publish(&mut self, mut publish: Publish) -> Result<(), End> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
+    /// Handles a PUBLISH. `skipped_bytes` is the size of a payload that was too large to be read.
+    pub(super) fn on_publish(&mut self, mut publish: Publish, skipped_bytes: Option<usize>) {
+        let (metrics, qos) = (&self.memory.metrics, publish.qos);
         if self.stopping {
-            // Not taken and not acknowledged: the broker keeps it for our next life, but for QoS 0.
-            if publish.qos == QoS::AtMostOnce {
-                let lost = self
-                    .memory
-                    .metrics
-                    .published_in(publish.qos, PublishResult::Dropped);
-                lost.add(1);
+            // The broker keeps an unacknowledged message for the next run.
+            if qos == QoS::AtMostOnce {
+                metrics.published_in(qos, PublishResult::Dropped).add(1);
             }
-            return Ok(());
+            return;
         }
         if publish.dup {
-            self.memory.metrics.dup_in.add(1);
+            metrics.dup_in.add(1);
         }
-        let bad_properties = publish.properties.left_out;
-        self.memory
-            .metrics
-            .bad_properties
-            .add(bad_properties.into());
-        let qos = publish.qos;
-        let arrival = publish
-            .packet_id
-            .map(|packet_id| self.memory.inbox.arrive(packet_id, qos));
-        let serial = match arrival {
-            Some(Arrival::Known) => return Ok(()),
-            Some(Arrival::New(serial)) => Some(serial),
-            None => None,
-        };
-        if publish.payload.len() < DETACH_BELOW && !publish.payload.is_empty() {
+        if publish.properties.left_out > 0 {
+            let left_out = publish.properties.left_out;
+            metrics.bad_properties.add(left_out.into());
+        }
+        let mut tag = None;
+        if let Some(packet_id) = publish.packet_id {
+            if self.memory.inbox.len() == 0 {
+                self.acked_at = self.now;
+            }
+            tag = self.memory.inbox.arrive(packet_id, &publish);
+            if tag.is_none() {
+                return;
+            }
+        }
+        if publish.payload.len() < DETACH_BELOW {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
-        let (verdict, offered) = match self.is_old_news(&publish) {
-            true => (Verdict::Done, None),
-            false => self.offer(&mut publish, serial),
+        let routed = match skipped_bytes.is_none() && self.is_known_retained(&publish) {
+            true => Disposition::Accepted.into(),
+            false => self.offer(&mut publish, tag, skipped_bytes),
         };
-        match serial {
-            Some(serial) => {
-                let answers = offered.map_or(0, Offered::answers);
-                self.memory.inbox.expect(serial, answers);
-                self.memory.inbox.settle(serial, verdict);
+        match tag {
+            Some(tag) => {
+                let inbox = &mut self.memory.inbox;
+                inbox.routed(tag, routed.pending, routed.disposition);
             }
             None => {
-                let result = match offered {
-                    Some(Offered { taken: 1.., .. }) | None => PublishResult::Ok,
-                    Some(Offered { dropped: 1.., .. }) => PublishResult::Dropped,
-                    Some(Offered { refused: 1.., .. }) => PublishResult::Refused,
-                    Some(_) => PublishResult::NoSubscriber,
+                let result = match routed.dropped {
+                    true => PublishResult::Dropped,
+                    false => acknowledgement(routed.disposition).1,
                 };
                 self.memory.metrics.published_in(qos, result).add(1);
             }
         }
-        Ok(())
     }
 
-    /// Our own message without a mark, or a retained value that crossed before.
-    fn is_old_news(&mut self, publish: &Publish) -> bool {
+    /// Returns whether this is a retained value that the routes have already received.
+    fn is_known_retained(&mut self, publish: &Publish) -> bool {
         let memory = &mut *self.memory;
-        if memory.broker.echo_window
-            && !self.granted.version.is_v5()
-            && memory.echo.is_ours(publish, self.now)
-        {
-            memory.metrics.echoes.add(1);
-            return true;
-        }
         if !publish.retain && self.granted.version.is_v5() && memory.broker.retain_as_published {
-            // The broker would say so if it kept this one.
             return false;
         }
         let known = memory.retained.is_known(publish, self.now);
-        memory.metrics.retained_known.add(known.into());
+        if known {
+            memory.metrics.retained_known.add(1);
+        }
         known
     }
 
-    fn offer(&mut self, publish: &mut Publish, serial: Option<u64>) -> (Verdict, Option<Offered>) {
-        let inbound = self.memory.ends.inbound();
-        if let Err(refused) = inbound.admit(publish) {
-            return (Verdict::Refused(refused), None);
+    fn offer(
+        &mut self,
+        publish: &mut Publish,
+        tag: Option<AckTag>,
+        skipped_bytes: Option<usize>,
+    ) -> Routed {
+        let memory = &mut *self.memory;
+        memory.ends.sanitize(publish);
+        let (mut via, mut is_resent_retained) = (None, false);
+        if !self.granted.version.is_v5() {
+            via = memory.echo.received(publish, self.now);
+            memory.metrics.echoes.add(via.is_some().into());
+            is_resent_retained =
+                publish.retain && !publish.dup && memory.is_resubscription(&publish.topic);
         }
-        let offered = inbound.offer(publish, serial, self.now);
-        if offered.dropped > 0 {
-            self.memory.retained.forget(publish);
+        let routed = memory.ends.offer(&Incoming {
+            publish,
+            tag,
+            skipped_bytes,
+            via,
+            is_resent_retained,
+            now: self.now,
+        });
+        if routed.dropped || routed.disposition == Disposition::Requeue {
+            memory.retained.forget(publish);
         }
-        (Verdict::Nobody, Some(offered))
-    }
-
-    /// A message of which only the head is there. It is answered like one that a route refused.
-    pub(super) fn on_too_large(&mut self, publish: &Publish, payload_bytes: usize) {
-        debug!(payload_bytes, "message from broker is too large");
-        let read = self.memory.ends.lose(publish, payload_bytes);
-        let verdict = match read {
-            true => Verdict::Refused(RefusedPublish::new(
-                ReasonCode::QuotaExceeded,
-                Cause::TooLarge,
-            )),
-            false => Verdict::Nobody,
-        };
-        let qos = publish.qos;
-        match publish.packet_id {
-            Some(packet_id) => {
-                if let Arrival::New(serial) = self.memory.inbox.arrive(packet_id, qos) {
-                    self.memory.inbox.settle(serial, verdict);
-                }
-            }
-            None => {
-                let result = match read {
-                    true => PublishResult::Refused,
-                    false => PublishResult::NoSubscriber,
-                };
-                self.memory.metrics.published_in(qos, result).add(1);
+        if routed.disposition == Disposition::Unmatched {
+            self.unmatched += 1;
+            if self.unmatched.is_power_of_two() {
+                let (topic, count) = (publish.topic.as_str(), self.unmatched);
+                warn!(topic, count, "discarded messages that match no route");
             }
         }
+        routed
     }
 
-    /// A message of an exchange that is open: its PUBREC again, once it was said.
+    /// Answers a repeated QoS 2 message with PUBREC again, if the first one has been answered.
     pub(super) fn on_repeated(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), End> {
         if qos != QoS::ExactlyOnce {
             return Ok(());
@@ -147,41 +131,40 @@ where
         self.answer_after(kept, pubrec)
     }
 
-    /// Sends the acknowledgements whose turn has come.
+    /// Exchanges messages and results with the routes. Returns whether anything changed.
+    pub(super) fn poll_routes(&mut self, cx: &mut Context<'_>) -> bool {
+        let Memory { ends, inbox, .. } = &mut *self.memory;
+        ends.poll_sources(cx, self.now, |tag, result| inbox.settle(tag, result))
+    }
+
+    /// Sends the acknowledgements that are due.
     pub(super) fn acknowledge(&mut self) -> Result<(), End> {
-        while let Some(owed) = self.memory.inbox.pop() {
-            let (packet_id, qos) = (owed.packet_id, owed.qos);
-            let (code, result) = match owed.verdict {
-                Verdict::Done => (ReasonCode::Success, PublishResult::Ok),
-                Verdict::Nobody => (
-                    ReasonCode::NoMatchingSubscribers,
-                    PublishResult::NoSubscriber,
-                ),
-                // Refused for good and counted in its route: the broker has nothing to keep.
-                Verdict::Refused(refused) => (refused.code, PublishResult::Refused),
-                Verdict::Withheld => {
-                    debug!(%packet_id, "message not acknowledged, waiting for the broker to redeliver it");
-                    self.withheld_at.get_or_insert(self.now);
-                    self.memory.inbox.withheld(&owed);
-                    let metrics = &self.memory.metrics;
-                    metrics
-                        .published_in(qos, PublishResult::Indeterminate)
-                        .add(1);
-                    continue;
-                }
-            };
+        while let Some((packet_id, qos, disposition)) = self.memory.inbox.pop() {
+            self.acked_at = self.now;
+            let (code, result) = acknowledgement(disposition);
             self.memory.metrics.published_in(qos, result).add(1);
+            let Some(code) = code else {
+                debug!(%packet_id, "left a message for the broker to redeliver");
+                self.requeued_at.get_or_insert(self.now);
+                continue;
+            };
             self.progress = true;
-            // A refusal ends the exchange where it can be said; 3.1.1 goes on to PUBREL.
-            let released = !code.is_error() || !self.granted.version.is_v5();
-            let kept = self.memory.inbox.answered(&owed, code, released);
+            let kept = match qos {
+                QoS::ExactlyOnce => {
+                    // MQTT 3.1.1 cannot refuse a message, so its exchange always continues.
+                    let pubrel_follows = !code.is_error() || !self.granted.version.is_v5();
+                    self.memory.inbox.pubrec(packet_id, pubrel_follows)
+                }
+                QoS::AtMostOnce | QoS::AtLeastOnce => Token::KEPT,
+            };
             let ack = self.connection.acknowledge(packet_id, qos, code);
             self.answer_after(kept, ack)?;
         }
         Ok(())
     }
 
-    /// Retained messages that disappeared while we were away: their clearing crosses where that is asked for. [mqtt 13: retained]
+    /// With `retain_sync`, forwards the deletion of retained messages that disappeared during an
+    /// outage.
     pub(super) fn clear_retained(&mut self, gone: Vec<(Option<SubscriptionId>, TopicName)>) {
         if !self.memory.broker.retain_sync {
             return;
@@ -194,8 +177,21 @@ where
                 ..Publish::default()
             };
             publish.properties.subscription_ids = subscription.into_iter().collect();
-            let (_, offered) = self.offer(&mut publish, None);
-            debug!(?offered, "retained message was removed at the broker");
+            let routed = self.offer(&mut publish, None, None);
+            debug!(?routed, "retained message was removed at the broker");
         }
+    }
+}
+
+/// Returns the reason code to send, if any, and the result to count.
+const fn acknowledgement(disposition: Disposition) -> (Option<ReasonCode>, PublishResult) {
+    use {PublishResult as Result, ReasonCode as Code};
+    match disposition {
+        Disposition::Unmatched => (Some(Code::NoMatchingSubscribers), Result::NoSubscriber),
+        Disposition::Accepted => (Some(Code::Success), Result::Ok),
+        Disposition::Rejected => (Some(Code::ImplementationSpecificError), Result::Refused),
+        Disposition::InvalidRequest => (Some(Code::TopicNameInvalid), Result::Refused),
+        Disposition::TooManyRequests => (Some(Code::QuotaExceeded), Result::Refused),
+        Disposition::Requeue => (None, Result::Indeterminate),
     }
 }

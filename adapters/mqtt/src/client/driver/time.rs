@@ -6,31 +6,32 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
+use tracing::{info, warn};
+use weida_bridge::{ConnectionState, Reason};
 
 use super::{Driver, End};
-use crate::client::ends::Ends;
+use crate::client::memory::Memory;
 use crate::client::metrics::Ended;
 use crate::codec::{Packet, ReasonCode};
-use crate::io::Intake;
 use crate::state::Beat;
 
-/// Bytes in front of full routes above which a message that found no place there is not fetched again yet.
-const MANY_BYTES: usize = 8 << 20;
+/// The wait before reconnecting for a message that no route took.
+const REDELIVER_AFTER: Duration = Duration::from_secs(1);
+/// How long a planned disconnect waits for outstanding acknowledgements.
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+/// How long acknowledgements may stand still before that is reported.
+const BACKPRESSURE_AFTER: Duration = Duration::from_secs(5);
+/// The number of unacknowledged messages at which a broker may stop sending, whatever our Receive
+/// Maximum is. It is Mosquitto's default `max_inflight_messages`.
+const SMALLEST_WINDOW: u16 = 20;
+const BACKPRESSURE: &str = "a route is applying backpressure, so the gateway has stopped receiving; the broker may discard messages beyond its queue limit";
 /// How often a broker that is not read is looked at.
 const PAUSED: Duration = Duration::from_secs(1);
 
-impl<S, E> Driver<'_, S, E>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-    E: Ends,
-{
+impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     pub(super) fn check_time(&mut self) -> Result<(), End> {
         let now = self.now;
-        let inbound = self.memory.ends.inbound();
-        if inbound.give_up_at().is_some_and(|at| at <= now) {
-            inbound.give_up_waiting(now);
-            self.memory.retained.doubt();
-        }
+        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         // While we do not read it, the broker's silence is ours: its answers may wait in the socket.
         let heard = self.heard_out;
         match self.connection.beat(now.into_std()) {
@@ -43,15 +44,18 @@ where
             }
             Beat::Dead | Beat::Until(_) => {}
         }
-        if heard && self.stalls_at().is_some_and(|at| at <= now) {
-            let stall_timeout = self.memory.broker.stall_timeout;
-            let why = match self.withheld_at {
-                Some(at) if at + stall_timeout <= now => {
-                    "a route did not accept a message; reconnecting so that the broker redelivers it"
-                }
-                _ => "the broker sent no acknowledgement within stall_timeout",
-            };
-            return Err(End::new(Ended::Stalled, why).saying(ReasonCode::UnspecifiedError));
+        if heard && is_due(self.stalls_at()) {
+            self.on_stall()?;
+        }
+        if is_due(self.redeliver_at()) {
+            let why =
+                "a route did not accept a message; reconnecting so that the broker redelivers it";
+            self.close_soon(End::new(Ended::Asked, why));
+        }
+        self.check_backpressure();
+        self.memory.ends.requests.expire(now);
+        if is_due(self.memory.release_held_at) {
+            self.memory.release_held();
         }
         if self.plan.ask_again_at().is_some_and(|at| at <= now) {
             self.plan.ask_again();
@@ -73,19 +77,91 @@ where
         Ok(())
     }
 
-    /// When work that waits for the broker counts as stuck. A message that is not acknowledged has a clock of its own: only the
-    /// next connection brings it again, however well the others go on.
-    fn stalls_at(&mut self) -> Option<Instant> {
-        let waits = self.memory.outbox.on_wire() > 0;
-        // While routes are full the next connection would bring it for nothing.
-        let full = self.memory.ends.inbound().parked_bytes() > MANY_BYTES;
-        let began = [
-            waits.then_some(self.moved_at),
-            self.withheld_at.filter(|_| !full),
-            self.requested_at,
-        ];
+    /// Stops taking messages from the routes, and ends the connection once the broker has
+    /// acknowledged those in flight. This avoids duplicates.
+    pub(in crate::client) fn close_soon(&mut self, end: End) {
+        let end = end.saying(ReasonCode::Success);
+        self.closing
+            .get_or_insert((Instant::now() + CLOSE_WITHIN, end));
+    }
+
+    /// Returns when a publish or subscription that the broker has not acknowledged is overdue.
+    fn stalls_at(&self) -> Option<Instant> {
+        let waits = self.memory.outbox.on_wire() > 0 && !self.is_broker_slow;
+        let began = [waits.then_some(self.moved_at), self.requested_at];
         let began = began.into_iter().flatten().min()?;
         Some(began + self.memory.broker.stall_timeout)
+    }
+
+    /// Ends the connection if waiting cannot help. A broker that responds to pings and has skipped
+    /// no message is only applying backpressure, and resending would give it duplicates.
+    fn on_stall(&mut self) -> Result<(), End> {
+        let memory = &mut *self.memory;
+        let timeout = memory.broker.stall_timeout;
+        memory.skips_publishes |= memory.outbox.has_skipped();
+        if memory.skips_publishes
+            || self.granted.keep_alive_secs == 0
+            || self.requested_at.is_some_and(|at| at + timeout <= self.now)
+        {
+            let why = "the broker sent no acknowledgement within stall_timeout";
+            return Err(End::new(Ended::Stalled, why).saying(ReasonCode::UnspecifiedError));
+        }
+        self.is_broker_slow = true;
+        let (broker, in_flight) = (&memory.broker.name, memory.outbox.on_wire());
+        warn!(
+            in_flight,
+            "broker is connected but does not acknowledge messages"
+        );
+        let reason = format!(
+            "broker {broker:?} is connected but has not acknowledged a message for {timeout:?}"
+        );
+        let state = ConnectionState::Reconnecting(reason.into());
+        memory.ends.sinks.set_state(&state);
+        Ok(())
+    }
+
+    /// Returns when to reconnect, which is the only way to get a requeued message again.
+    fn redeliver_at(&self) -> Option<Instant> {
+        let requeued_at = self.requeued_at?;
+        let is_wanted = !self.stopping && self.closing.is_none();
+        (is_wanted && self.memory.ends.sources.can_take_redeliveries())
+            .then(|| requeued_at + REDELIVER_AFTER)
+    }
+
+    /// Returns when the unacknowledged messages will have held up the broker for too long.
+    fn backpressure_at(&self) -> Option<Instant> {
+        let Memory {
+            broker,
+            inbox,
+            ends,
+            ..
+        } = &*self.memory;
+        let window = broker.receive_maximum.min(SMALLEST_WINDOW);
+        let is_full = inbox.len() >= window.into() || (inbox.len() > 0 && ends.sources.is_full());
+        is_full.then(|| self.acked_at + BACKPRESSURE_AFTER)
+    }
+
+    /// Reports that the routes have stopped or resumed the flow of messages from the broker.
+    fn check_backpressure(&mut self) {
+        let is_blocked = self.backpressure_at().is_some_and(|at| at <= self.now);
+        if std::mem::replace(&mut self.is_backpressured, is_blocked) == is_blocked {
+            return;
+        }
+        let memory = &mut *self.memory;
+        let reason = is_blocked.then(|| {
+            let (broker, routes) = (&memory.broker.name, memory.ends.sources.waiting_routes());
+            warn!(routes, "stopped receiving from the broker, which may discard messages beyond its queue limit");
+            Reason::from(format!(
+                "broker {broker:?} sends nothing more until these routes acknowledge: {routes}"
+            ))
+        });
+        if !is_blocked {
+            info!("resumed receiving from the broker");
+        }
+        memory.ends.sources.set_starved(reason.as_ref());
+        let status = is_blocked.then_some(BACKPRESSURE);
+        memory.metrics.set_reason(memory.link, status);
+        memory.echo.extend(self.now);
     }
 
     fn set_complete_at(&self) -> Option<Instant> {
@@ -111,16 +187,21 @@ where
             self.plan.ask_again_at(),
             self.set_complete_at(),
             self.try_again_at,
-            self.memory.ends.inbound().give_up_at(),
+            self.redeliver_at(),
+            self.backpressure_at().filter(|_| !self.is_backpressured),
+            self.closing.as_ref().map(|(at, _)| *at),
+            self.memory.release_held_at,
+            self.memory.ends.requests.next_deadline(),
+            self.memory.ends.sources.blocked_until(),
             paused.then(|| self.now + PAUSED),
         ];
-        let Some(next) = others.into_iter().flatten().min() else {
-            return;
-        };
         // What is due while the broker is not read waits for that to end.
-        let next = match next <= self.now {
+        let deadlines = others.into_iter().flatten().map(|at| match at <= self.now {
             true => self.now + PAUSED,
-            false => next,
+            false => at,
+        });
+        let Some(next) = deadlines.min() else {
+            return;
         };
         if self.timer.is_elapsed() || next < self.timer.deadline() {
             self.timer.as_mut().reset(next);

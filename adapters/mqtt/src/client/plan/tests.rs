@@ -74,8 +74,11 @@ async fn mqtt_13_9_overlapping_filters_have_identifiers_of_their_own() {
             (id.unwrap(), names.join(" "))
         })
         .collect();
-    let expected = [(1, "a/# c"), (2, "a/b"), (3, "a/+")];
-    assert_eq!(seen, expected.map(|(id, names)| (id, names.to_owned())));
+    let id = |filter| subscription_id(&TopicFilter::parse(filter).unwrap()).get();
+    let expected = ["a/#", "a/b", "c", "a/+"].map(|filter| (id(filter), filter.to_owned()));
+    assert_eq!(seen, expected);
+    // Brokers remember identifiers, so they must not change between versions.
+    assert_eq!(id("a/#"), 173_661_476);
     assert!(plan.is_answered());
     assert!(plan.standings().all(|(_, it)| it == Standing::Granted));
 }
@@ -98,7 +101,7 @@ async fn mqtt_13_9_at_most_32_filters_a_packet_and_a_refusal_is_asked_again_afte
     let names: Vec<_> = (0..70).map(|n| format!("t/{n}")).collect();
     let filters: Vec<_> = names.iter().map(|name| (&**name, ONE)).collect();
     let wanted = subscriptions(&filters);
-    let mut plan = Plan::new(Arc::clone(&wanted), OPTIONS, granted(true));
+    let mut plan = Plan::new(Arc::clone(&wanted), OPTIONS, granted(false));
     plan.open(&[]);
     let begun = Instant::now();
     let sizes: Vec<_> = asked(&mut plan, ReasonCode::NotAuthorized)

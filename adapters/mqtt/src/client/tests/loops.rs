@@ -19,9 +19,9 @@ async fn mqtt_13_11_the_mark_crosses_both_ways() {
         vec![sink("out", 1)],
     );
     let mut peer = world.connected(false).await;
-    let mut marked = envelope("out", "a", "1");
+    let mut marked = envelope("a", "1");
     marked.via.push([7; 8]).unwrap();
-    let _settled = out.push(marked).await.unwrap();
+    let _settled = out.push(marked);
     let publish = peer.expect_publish().await;
     let properties = &publish.properties.message.user_properties;
     let seen: Vec<_> = properties.iter().collect();
@@ -44,15 +44,14 @@ async fn mqtt_13_11_the_mark_crosses_both_ways() {
     world.stop().await;
 }
 
-/// 3.1.1 has no mark: our own message is known by what it is, once.
+/// 3.1.1 carries no marks, so our own message is recognized by its content, once.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_11_an_unmarked_echo_is_dropped_once() {
+async fn mqtt_13_11_an_unmarked_echo_gets_its_marks_back_once() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let out = fabric.add_egress("out", 8);
     let mut broker = broker();
     broker.version = VersionChoice::V311;
-    broker.echo_window = true;
     let mut world = World::start(
         broker,
         fabric,
@@ -60,13 +59,16 @@ async fn mqtt_13_11_an_unmarked_echo_is_dropped_once() {
         vec![sink("out", 1)],
     );
     let mut peer = world.connected(false).await;
-    let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+    let mut marked = envelope("a", "1");
+    marked.via.push([7; 8]).unwrap();
+    let _settled = out.push(marked);
     peer.expect_publish().await;
-    for packet_id in [1, 2] {
+    for (packet_id, marks) in [(1, 1), (2, 0)] {
         peer.publish("a", "1", QoS::AtLeastOnce, packet_id).await;
         assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
+        assert_eq!(probe.next().await.via.len(), marks);
     }
-    assert_eq!((probe.seen(), world.metrics.echoes.get()), (1, 1));
+    assert_eq!(world.metrics.echoes.get(), 1);
     world.stop().await;
 }
 

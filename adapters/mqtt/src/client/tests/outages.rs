@@ -1,6 +1,6 @@
 //! What a connection leaves to the next, and when that one comes. [mqtt 13: resend, reconnect, keep-alive, stall, takeover]
 
-use weida_bridge::{Outcome, Reach};
+use weida_bridge::Outcome;
 
 use super::super::metrics::{BrokerState, Ended};
 use super::*;
@@ -11,20 +11,20 @@ use crate::codec::{Ack, Disconnect, Packet, QoS, ReasonCode};
 #[tokio::test(start_paused = true)]
 async fn mqtt_13_7_what_was_unfinished_goes_again_once_in_order() {
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 2)]);
+    fabric.add_route("out", RouteSettings::default());
+    let mut world = World::start(broker(), fabric.clone(), Vec::new(), vec![sink("out", 2)]);
     let mut peer = world.connected(false).await;
-    let mut settled = Vec::new();
+    let _first = feed(&fabric, "out", &["1", "2", "3"]);
     let mut ids = Vec::new();
-    for payload in ["1", "2", "3"] {
-        settled.push(out.push(envelope("out", "a", payload)).await.unwrap());
+    for _ in 0..3 {
         ids.push(peer.expect_publish().await.packet_id.unwrap());
     }
     let second = Ack::new(ids[1], ReasonCode::Success);
     peer.write(&Packet::PubRec(second.clone())).await;
     assert_eq!(peer.next().await, Some(Packet::PubRel(second.clone())));
     drop(peer);
-    settled.push(out.push(envelope("out", "a", "4")).await.unwrap());
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    let _second = feed(&fabric, "out", &["4"]);
 
     let mut peer = world.connected(true).await;
     let first = peer.expect_publish().await;
@@ -45,9 +45,8 @@ async fn mqtt_13_7_what_was_unfinished_goes_again_once_in_order() {
     }
     peer.write(&Packet::PubComp(Ack::new(ids[1], ReasonCode::Success)))
         .await;
-    for settled in settled {
-        assert_eq!(settled.await, Outcome::Receipt);
-    }
+    peer.settle().await;
+    assert_eq!(fabric.counters("out").delivered, 4);
     assert_eq!(world.metrics.retransmits.get(), 3);
     world.stop().await;
 }
@@ -56,15 +55,12 @@ async fn mqtt_13_7_what_was_unfinished_goes_again_once_in_order() {
 #[tokio::test(start_paused = true)]
 async fn mqtt_18_43_a_lost_session_with_a_full_window_wedges_nobody() {
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 8);
+    fabric.add_route("out", RouteSettings::default());
     let mut broker = broker();
     broker.max_inflight = 2;
-    let mut world = World::start(broker, fabric, Vec::new(), vec![sink("out", 1)]);
+    let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", 1)]);
     let mut peer = world.connected(false).await;
-    let mut settled = Vec::new();
-    for payload in ["1", "2", "3"] {
-        settled.push(out.push(envelope("out", "a", payload)).await.unwrap());
-    }
+    let _source = feed(&fabric, "out", &["1", "2", "3"]);
     let old = [peer.expect_publish().await, peer.expect_publish().await];
     peer.settle().await;
     drop(peer);
@@ -80,9 +76,8 @@ async fn mqtt_18_43_a_lost_session_with_a_full_window_wedges_nobody() {
         peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
             .await;
     }
-    for settled in settled {
-        assert_eq!(settled.await, Outcome::Receipt);
-    }
+    peer.settle().await;
+    assert_eq!(fabric.counters("out").delivered, 3);
     assert_eq!(world.metrics.session_lost.get(), 1);
     world.stop().await;
 }
@@ -93,23 +88,21 @@ async fn mqtt_18_41_a_resend_that_settles_nothing_backs_off() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
-    let mut peer = world.connected(false).await;
-    let settled = out.push(envelope("out", "a", "1")).await.unwrap();
-    peer.expect_publish().await;
-    drop(peer);
     let mut waits = Vec::new();
-    for _ in 0..4 {
-        let begun = Instant::now();
+    for _ in 0..7 {
+        let (begun, outcome) = (Instant::now(), out.push(envelope("a", "1")));
         let mut peer = world.connected(true).await;
         waits.push(begun.elapsed().as_millis() / 100);
-        assert!(peer.expect_publish().await.dup);
+        peer.expect_publish().await;
+        drop(peer);
+        assert_eq!(outcome.await, Outcome::Indeterminate);
     }
-    assert_eq!(waits, [2, 4, 8, 16]);
+    assert_eq!(waits, [0, 2, 4, 8, 16, 20, 20]);
     let mut peer = world.connected(true).await;
+    let outcome = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
-    peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
-        .await;
-    assert_eq!(settled.await, Outcome::Receipt);
+    peer.acknowledge(&publish).await;
+    assert_eq!(outcome.await, Outcome::Receipt);
     tokio::time::sleep(Duration::from_secs(1)).await;
     drop(peer);
     let begun = Instant::now();
@@ -122,13 +115,12 @@ async fn mqtt_18_41_a_resend_that_settles_nothing_backs_off() {
 #[tokio::test(start_paused = true)]
 async fn mqtt_18_40_each_qos_2_message_finishes_through_outages() {
     let fabric = MemoryFabric::new();
-    let out = fabric.add_egress("out", 64);
-    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 2)]);
-    let mut settled = Vec::new();
+    fabric.add_route("out", RouteSettings::default());
+    let mut world = World::start(broker(), fabric.clone(), Vec::new(), vec![sink("out", 2)]);
     let mut peer = world.connected(false).await;
     let (mut publishes, mut cuts) = (0, 0);
     for n in 0..40 {
-        settled.push(out.push(envelope("out", "a", "x")).await.unwrap());
+        let _source = feed(&fabric, "out", &["x"]);
         // Cut in turn before PUBREC, right behind it, and before PUBCOMP; then nowhere for a while.
         let mut cut_at = (n % 10 == 0).then_some((n / 10) % 3);
         loop {
@@ -155,9 +147,8 @@ async fn mqtt_18_40_each_qos_2_message_finishes_through_outages() {
             }
         }
     }
-    for settled in settled {
-        assert_eq!(settled.await, Outcome::Receipt);
-    }
+    peer.settle().await;
+    assert_eq!(fabric.counters("out").delivered, 40);
     assert_eq!(cuts, 4);
     assert!(publishes <= 48, "{publishes} for 40 messages");
     assert_eq!(world.metrics.in_flight.get(), 0);
@@ -181,54 +172,44 @@ async fn mqtt_13_14_a_silent_broker_is_dialled_again() {
     world.stop().await;
 }
 
-/// Pings are answered, and still nothing is acknowledged.
+/// A broker that acknowledges a later message has lost the earlier one.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_15_unacknowledged_work_for_20_s_is_a_stall() {
+async fn mqtt_13_15_a_skipped_message_is_a_stall_after_20_s() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
     let mut peer = world.connected(false).await;
-    let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+    let (skipped, _next) = (out.push(envelope("a", "1")), out.push(envelope("a", "2")));
     peer.expect_publish().await;
+    let second = peer.expect_publish().await;
+    peer.acknowledge(&second).await;
     let begun = Instant::now();
-    let last = peer.next().await;
     let unspecified = Disconnect::new(ReasonCode::UnspecifiedError);
-    assert_eq!(last, Some(Packet::Disconnect(unspecified)));
+    assert_eq!(peer.next().await, Some(Packet::Disconnect(unspecified)));
     assert_eq!(begun.elapsed().as_secs(), 20);
+    assert_eq!(skipped.await, Outcome::Indeterminate);
     drop(peer);
-    assert!(world.connected(true).await.expect_publish().await.dup);
+    world.connected(true).await;
     assert_eq!(world.metrics.ended(Ended::Stalled).get(), 1);
     world.stop().await;
 }
 
-/// A message that its route could not judge comes again on the next connection only, so that one has to come, however well the
-/// traffic toward the broker goes on.
+/// Only a new connection makes the broker redeliver a message.
 #[tokio::test(start_paused = true)]
-async fn mqtt_13_15_a_withheld_message_is_fetched_again_under_load() {
+async fn mqtt_13_15_a_withheld_message_is_fetched_again() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.then(Outcome::Indeterminate);
-    let out = fabric.add_egress("out", 8);
-    let (sources, sinks) = (vec![source("in", "a", 1)], vec![sink("out", 1)]);
-    let mut world = World::start(broker(), fabric, sources, sinks);
+    let mut world = World::start(broker(), fabric, vec![source("in", "a", 1)], Vec::new());
     let mut peer = world.connected(false).await;
     let begun = Instant::now();
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
-    loop {
-        let settled = out.push(envelope("out", "b", "x")).await.unwrap();
-        let Some(Packet::Publish(publish)) = peer.next().await else {
-            break;
-        };
-        peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
-            .await;
-        settled.await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    assert!((20..=21).contains(&begun.elapsed().as_secs()));
+    assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    assert_eq!(begun.elapsed().as_secs(), 1);
     drop(peer);
     let mut peer = world.connected(true).await;
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
-    while !matches!(peer.next().await, Some(Packet::PubAck(_))) {}
+    assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
     assert_eq!(probe.seen(), 2);
     world.stop().await;
 }
@@ -288,10 +269,10 @@ async fn mqtt_13_18_a_second_process_with_our_name_is_left_alone() {
         status.reason,
         Some("another client connected with the same client ID; set a unique mqtt.client_id")
     );
-    let broken = Reach::Broken(
-        "another client connected with the same client ID; set a unique mqtt.client_id",
-    );
-    assert_eq!(world.fabric.reach_of("in"), Some(broken));
+    let details = "(mqtt://broker:1883: SessionTakenOver (0x8e))";
+    let reason = format!("{} {details}", status.reason.unwrap());
+    let failed = ConnectionState::Failed(reason.into());
+    assert_eq!(world.fabric.state_of("in"), Some(failed));
     world.dialled().await;
     assert_eq!(begun.elapsed().as_secs(), 300);
     world.stop().await;

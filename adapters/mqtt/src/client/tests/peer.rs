@@ -144,6 +144,16 @@ impl Peer {
             .await;
     }
 
+    /// Sends PUBACK or PUBREC.
+    pub(super) async fn acknowledge(&mut self, publish: &Publish) {
+        let ack = Ack::new(publish.packet_id.unwrap(), ReasonCode::Success);
+        self.write(&match publish.qos {
+            QoS::ExactlyOnce => Packet::PubRec(ack),
+            QoS::AtMostOnce | QoS::AtLeastOnce => Packet::PubAck(ack),
+        })
+        .await;
+    }
+
     pub(super) async fn puback(&mut self, packet_id: PacketId, reason: ReasonCode) {
         self.write(&Packet::PubAck(Ack::new(packet_id, reason)))
             .await;

@@ -47,8 +47,8 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     // It waits in front of a route that takes nothing.
     peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
     peer.settle().await;
-    let unfinished = down.push(envelope("down", "v.1", "open")).await.unwrap();
-    assert_eq!(peer.expect_publish().await.payload, "open");
+    let unfinished = down.push(envelope("v.1", "open"));
+    let open = peer.expect_publish().await;
 
     let second = fabric.add_ingress("one", Outcome::Receipt);
     let third = fabric.add_ingress("two", Outcome::Receipt);
@@ -59,6 +59,10 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     );
     let renewal = world.renewer.prepare(&config, &fabric, &Same(&["down"]));
     renewal.unwrap().commit();
+    // The connection waits for what is in flight, so that nothing is sent twice.
+    peer.settle().await;
+    peer.acknowledge(&open).await;
+    assert_eq!(unfinished.await, Outcome::Receipt);
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
     let mut peer = world.connected(true).await;
     let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
@@ -66,11 +70,7 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     };
     let filters: Vec<_> = unsubscribe.filters.iter().collect();
     assert_eq!(filters.len(), 1);
-    let again = peer.expect_publish().await;
-    assert!(again.dup && again.payload == "open", "{again:?}");
-    peer.puback(again.packet_id.unwrap(), ReasonCode::Success)
-        .await;
-    assert_eq!(unfinished.await, Outcome::Receipt);
+    assert_eq!(peer.subscribes.len(), 2, "subscribing comes first");
     // As the broker does with what was not acknowledged.
     peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
     peer.publish("b/1", "new", QoS::AtLeastOnce, 8).await;
@@ -82,7 +82,7 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     }
     assert_eq!(first.seen(), 0);
     for probe in [&down, &more] {
-        let settled = probe.push(envelope("down", "v.2", "shut")).await.unwrap();
+        let settled = probe.push(envelope("v.2", "shut"));
         let publish = peer.expect_publish().await;
         peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
             .await;

@@ -1,19 +1,27 @@
 //! Requests over the broker, both ways. [mqtt 11.4] [mqtt 13]
 
-use weida_bridge::{DropCause, Outcome, Reach, Refusal, Reply};
+use weida_bridge::{DropCause, Outcome, Refusal, Reply};
 
 use super::super::config::VersionChoice;
 use super::peer::id;
 use super::*;
 use crate::codec::{Packet, Publish, QoS, ReasonCode, TopicName};
 
+fn request_route(id: &str) -> Route {
+    Route {
+        is_request: true,
+        ack_on: AckOn::Reply,
+        ..route(id, 1)
+    }
+}
+
 fn asks(id: &str) -> BrokerSource {
     let filter = TopicFilter::parse("ask/#").unwrap();
-    BrokerSource::new(route(id, Pattern::Request, AckOn::Sent), "b", filter)
+    BrokerSource::new(request_route(id), "b", filter)
 }
 
 fn answers(id: &str) -> BrokerSink {
-    BrokerSink::new(route(id, Pattern::Reply, AckOn::Reply), "b")
+    BrokerSink::new(request_route(id), "b")
 }
 
 fn request(response_topic: Option<&str>, packet_id: u16) -> Packet {
@@ -77,7 +85,7 @@ async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
         let question = probe.next().await;
         assert_eq!(
             (question.topic.as_str(), &question.payload[..]),
-            ("ask.life", &b"42?"[..])
+            ("ask/life", &b"42?"[..])
         );
         assert_eq!(question.meta.get("mqtt.response-topic"), None);
     }
@@ -135,15 +143,8 @@ async fn mqtt_11_4_a_weida_peer_asks_the_clients_of_a_broker() {
     let mut peer = world.connected(false).await;
     peer.settle().await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    #[expect(
-        clippy::async_yields_async,
-        reason = "asking is one thing, the answer another"
-    )]
-    let ask = async || {
-        let question = envelope("devices", "press.7", "state?");
-        out.request(question, deadline).await.unwrap()
-    };
-    let settled = ask().await;
+    let ask = || out.request(envelope("press.7", "state?"), deadline);
+    let settled = ask();
     let question = next_publish(&mut peer).await;
     assert_eq!(question.topic.as_str(), "press/7");
     let message = question.properties.message.clone();
@@ -165,7 +166,7 @@ async fn mqtt_11_4_a_weida_peer_asks_the_clients_of_a_broker() {
     peer.settle().await;
     assert_eq!(world.metrics.late_reply.get(), 1);
 
-    let silent = ask().await;
+    let silent = ask();
     next_publish(&mut peer).await;
     assert_eq!(silent.await, Outcome::Indeterminate);
     assert_eq!(Instant::now(), deadline);
@@ -180,8 +181,8 @@ async fn mqtt_11_4_a_request_that_reaches_nobody_ends_at_once() {
     let mut world = World::start(broker(), fabric, Vec::new(), vec![answers("devices")]);
     let mut peer = world.connected(false).await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    let question = envelope("devices", "press.7", "state?");
-    let settled = out.request(question, deadline).await.unwrap();
+    let question = envelope("press.7", "state?");
+    let settled = out.request(question, deadline);
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
         .await;
@@ -204,11 +205,11 @@ async fn mqtt_n9_requests_over_a_3_1_1_broker_do_not_run() {
     peer.settle().await;
     peer.publish("ask/life", "42?", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let broken = Some(Reach::Broken(
-        "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1",
+    let broken = Some(ConnectionState::Failed(
+        "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1".into(),
     ));
     for route in ["ask", "devices"] {
-        assert_eq!(world.fabric.reach_of(route), broken, "{route}");
+        assert_eq!(world.fabric.state_of(route), broken, "{route}");
     }
     assert_eq!(probe.seen(), 0);
     world.stop().await;

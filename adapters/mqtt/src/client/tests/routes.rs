@@ -1,6 +1,6 @@
 //! Messages both ways, and who is told when. [mqtt 13: inbound, outbound, unknown acks, oversize]
 
-use weida_bridge::{DropCause, Outcome, Reach, Refusal};
+use weida_bridge::{DropCause, Outcome, Refusal};
 
 use super::super::config::VersionChoice;
 use super::peer::id;
@@ -16,13 +16,13 @@ async fn mqtt_13_5_acks_wait_for_the_route_and_leave_in_receipt_order() {
     let mut world = World::start(broker(), fabric, vec![source("in", "a/#", 1)], Vec::new());
     let mut peer = world.connected(false).await;
     peer.settle().await;
-    assert_eq!(world.fabric.reach_of("in"), Some(Reach::Here));
+    assert_eq!(world.fabric.state_of("in"), CONNECTED);
     for (payload, packet_id) in [("1", 7), ("2", 8)] {
         peer.publish("a/b.c", payload, QoS::AtLeastOnce, packet_id)
             .await;
     }
     let first = probe.next().await;
-    assert_eq!(first.topic.as_str(), "a.b%2Ec");
+    assert_eq!(first.topic.as_str(), "a/b.c");
     assert_eq!(probe.next().await.payload, "2");
     peer.settle().await;
     probe.release(2);
@@ -84,29 +84,28 @@ async fn mqtt_13_5_a_message_that_is_being_decided_is_not_routed_again() {
     world.stop().await;
 }
 
-/// 3.1.1 cannot be told how much we take. One message above it does not end the connection, which would only bring it again: it
-/// is acknowledged and counted, and the next one crosses.
+/// The broker is not told a limit, because it would discard larger messages silently. Such a
+/// message is dead-lettered, without its payload if it is very large, and the next one is delivered.
 #[tokio::test(start_paused = true)]
 async fn mqtt_13_5_a_message_above_our_limit_wedges_nobody() {
-    for (version, qos) in [
-        (VersionChoice::V311, QoS::AtLeastOnce),
-        (VersionChoice::V311, QoS::ExactlyOnce),
-        (VersionChoice::V5, QoS::AtLeastOnce),
+    for (version, qos, bytes, kept_bytes) in [
+        (VersionChoice::V311, QoS::AtLeastOnce, 9 << 20, 0),
+        (VersionChoice::V311, QoS::ExactlyOnce, 2 << 20, 2 << 20),
+        (VersionChoice::V5, QoS::AtLeastOnce, 2 << 20, 2 << 20),
+        (VersionChoice::V5, QoS::ExactlyOnce, 9 << 20, 0),
     ] {
         let fabric = MemoryFabric::new();
+        fabric.keep_letters();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
-        (broker.version, broker.max_message_bytes) = (version, 1);
+        broker.version = version;
         let mut world = World::start(broker, fabric, vec![source("in", "#", 2)], Vec::new());
         let mut peer = world.connected(false).await;
-        let large = "x".repeat(200 << 10);
-        peer.publish("a", &large, qos, 1).await;
+        let announced = &peer.connect.as_ref().unwrap().properties;
+        assert_eq!(announced.maximum_packet_bytes, None);
+        peer.publish("a", &"x".repeat(bytes), qos, 1).await;
         peer.publish("a", "y", QoS::AtLeastOnce, 2).await;
-        let reason = match version {
-            VersionChoice::V5 => ReasonCode::QuotaExceeded,
-            _ => ReasonCode::Success,
-        };
-        let ack = Ack::new(id(1), reason);
+        let ack = Ack::new(id(1), ReasonCode::Success);
         let ack = match qos {
             QoS::ExactlyOnce => Packet::PubRec(ack),
             _ => Packet::PubAck(ack),
@@ -115,8 +114,11 @@ async fn mqtt_13_5_a_message_above_our_limit_wedges_nobody() {
         let next = Packet::PubAck(Ack::new(id(2), ReasonCode::Success));
         assert_eq!(peer.next().await, Some(next));
         assert_eq!(probe.next().await.payload, "y");
-        let row = world.fabric.ledger(&RouteId::new("in")).unwrap().snapshot();
-        assert_eq!(row.dropped.of(DropCause::TooLarge), 1);
+        let (letter, cause) = world.fabric.buried().remove(0);
+        assert_eq!(
+            (letter.payload.len(), cause),
+            (kept_bytes, DropCause::TooLarge)
+        );
         assert_eq!(world.metrics.connects.get(), 1);
         world.stop().await;
     }
@@ -132,7 +134,7 @@ async fn mqtt_13_6_the_source_is_settled_by_the_brokers_answer() {
     let mut world = World::start(broker(), fabric, Vec::new(), sinks);
     let mut peer = world.connected(false).await;
 
-    let mut settled = one.push(envelope("one", "a.b", "1")).await.unwrap();
+    let mut settled = one.push(envelope("a.b", "1"));
     let publish = peer.expect_publish().await;
     assert_eq!((publish.topic.as_str(), publish.dup), ("a/b", false));
     let early = timeout(Duration::from_secs(5), &mut settled).await;
@@ -142,12 +144,12 @@ async fn mqtt_13_6_the_source_is_settled_by_the_brokers_answer() {
         .await;
     assert_eq!(settled.await, Outcome::Receipt, "0x10 is delivered");
 
-    let settled = one.push(envelope("one", "a", "2")).await.unwrap();
+    let settled = one.push(envelope("a", "2"));
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::TopicNameInvalid).await;
     assert_eq!(settled.await, Outcome::Refused(Refusal::Rejected));
 
-    let settled = two.push(envelope("two", "a", "3")).await.unwrap();
+    let settled = two.push(envelope("a", "3"));
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     let ack = Ack::new(packet_id, ReasonCode::Success);
     for _ in 0..2 {
@@ -173,7 +175,7 @@ async fn mqtt_18_39_mqtt_13_8_an_unknown_pubrec_is_released_and_the_connection_l
     peer.write(&Packet::PubAck(ack(ReasonCode::Success))).await;
     peer.write(&Packet::PubComp(ack(ReasonCode::Success))).await;
     peer.settle().await;
-    let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+    let _settled = out.push(envelope("a", "1"));
     peer.expect_publish().await;
     assert_eq!(world.dialled.load(Ordering::Relaxed), 1);
     assert_eq!(world.metrics.unmatched_acks.get(), 3);
@@ -189,7 +191,7 @@ async fn mqtt_13_7_an_inherited_identifier_is_released_before_it_is_used() {
     let sinks = vec![sink("out", 2), sink("one", 1)];
     let mut world = World::start(broker(), fabric, Vec::new(), sinks);
     let mut peer = world.connected(true).await;
-    let settled = out.push(envelope("out", "a", "new")).await.unwrap();
+    let settled = out.push(envelope("a", "new"));
     let Some(Packet::PubRel(stale)) = peer.next().await else {
         panic!("no release");
     };
@@ -201,12 +203,12 @@ async fn mqtt_13_7_an_inherited_identifier_is_released_before_it_is_used() {
     peer.write(&Packet::PubComp(ack)).await;
     assert_eq!(settled.await, Outcome::Receipt);
 
-    let one = out_one.push(envelope("one", "a", "1")).await.unwrap();
+    let one = out_one.push(envelope("a", "1"));
     let in_use = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(in_use, ReasonCode::PacketIdentifierInUse).await;
     let release = Packet::PubRel(Ack::new(in_use, ReasonCode::Success));
     assert_eq!(peer.next().await, Some(release));
-    let later = Outcome::Refused(Refusal::LimitExceeded(None));
+    let later = Outcome::Unavailable;
     assert_eq!(one.await, later, "the route tries it again");
     world.stop().await;
 }
@@ -221,11 +223,8 @@ async fn mqtt_13_19_what_is_larger_than_the_broker_takes_is_never_sent() {
         connack.properties.maximum_packet_bytes = std::num::NonZeroU32::new(64);
     })
     .await;
-    let large = out
-        .push(envelope("out", "a", &"x".repeat(64)))
-        .await
-        .unwrap();
-    let small = out.push(envelope("out", "a", "x")).await.unwrap();
+    let large = out.push(envelope("a", &"x".repeat(64)));
+    let small = out.push(envelope("a", "x"));
     assert_eq!(large.await, Outcome::Refused(Refusal::TooLarge));
     let publish = peer.expect_publish().await;
     assert_eq!(publish.payload, "x");
@@ -236,38 +235,45 @@ async fn mqtt_13_19_what_is_larger_than_the_broker_takes_is_never_sent() {
     world.stop().await;
 }
 
-/// A message that came to its end while the broker was away is not sent after all.
 #[tokio::test(start_paused = true)]
-async fn an_abandoned_message_is_not_sent() {
+async fn a_message_that_expired_during_an_outage_is_not_sent() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
-    drop(out.push(envelope("out", "a", "old")).await.unwrap());
-    let mut short = envelope("out", "a", "short");
+    let mut short = envelope("a", "short");
     short.expires_at = Some(Instant::now() + Duration::from_secs(1));
-    let short = out.push(short).await.unwrap();
+    let short = out.push(short);
     let (_, mut peer) = world.dialled().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     peer.accept(false).await;
-    let _new = out.push(envelope("out", "a", "new")).await.unwrap();
+    let _new = out.push(envelope("a", "new"));
     assert_eq!(peer.expect_publish().await.payload, "new");
     assert_eq!(short.await, Outcome::Expired);
     world.stop().await;
 }
 
-/// A name that cannot cross is refused and counted in its route, and the broker is told.
 #[tokio::test(start_paused = true)]
-async fn a_name_that_cannot_cross_ends_in_its_route() {
+async fn a_long_topic_and_many_properties_reach_the_route() {
     let fabric = MemoryFabric::new();
-    fabric.add_ingress("in", Outcome::Receipt);
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut world = World::start(broker(), fabric, vec![source("in", "#", 1)], Vec::new());
     let mut peer = world.connected(false).await;
-    let long = "x".repeat(257);
-    peer.publish(&long, "", QoS::AtLeastOnce, 1).await;
-    let refused = Packet::PubAck(Ack::new(id(1), ReasonCode::TopicNameInvalid));
-    assert_eq!(peer.next().await, Some(refused));
-    let row = world.fabric.ledger(&RouteId::new("in")).unwrap().snapshot();
-    assert_eq!(row.dropped.of(DropCause::NameTooLong), 1);
+    let long = "x".repeat(60_000);
+    let mut publish = peer::publish(&long, "", QoS::AtMostOnce, 0);
+    let text = crate::codec::Utf8Bytes::from_static("k");
+    for _ in 0..500 {
+        publish
+            .properties
+            .message
+            .user_properties
+            .push(&text, &text);
+    }
+    peer.write(&Packet::Publish(publish)).await;
+    let envelope = probe.next().await;
+    assert_eq!(
+        (envelope.topic.as_str(), envelope.meta.len()),
+        (&*long, 500)
+    );
     world.stop().await;
 }
 
@@ -319,25 +325,26 @@ async fn mqtt_13_5_a_blocked_route_with_large_messages_holds_up_no_other() {
     }
     peer.publish("free", "y", QoS::AtLeastOnce, 21).await;
     assert_eq!(free.next().await.payload, "y");
-    let settled = out.push(envelope("out", "a", "1")).await.unwrap();
+    let settled = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
     peer.puback(publish.packet_id.unwrap(), ReasonCode::Success)
         .await;
     assert_eq!(settled.await, Outcome::Receipt);
 
-    // The broker sends everything again; what waited is not there twice.
+    // The connection is renewed once the route has room for what was left at the broker.
+    full.resume();
+    let mut acknowledged = Vec::new();
+    while let Some(Packet::PubAck(ack)) = peer.next().await {
+        acknowledged.push(ack.packet_id.get());
+    }
+    assert_eq!(acknowledged, (1..=16).chain([21]).collect::<Vec<_>>());
     drop(peer);
     let mut peer = world.connected(true).await;
-    for n in 1..=3 {
-        peer.publish("full", &n.to_string(), QoS::AtLeastOnce, n)
-            .await;
-    }
-    peer.settle().await;
-    full.resume();
-    for n in 1..=3 {
+    for n in 17..=20 {
+        peer.publish("full", &large, QoS::AtLeastOnce, n).await;
         let ack = Packet::PubAck(Ack::new(id(n), ReasonCode::Success));
         assert_eq!(peer.next().await, Some(ack));
     }
-    assert_eq!(full.seen(), 3);
+    assert_eq!(full.seen(), 20);
     world.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Who we are at the broker and what we ask of it. [mqtt 13: versions, identity, session, subscribe, options, will]
 
-use weida_bridge::{Outcome, Reach};
+use weida_bridge::Outcome;
 
 use super::super::config::VersionChoice;
 use super::super::dial::Tcp;
@@ -68,12 +68,19 @@ async fn mqtt_13_2_connections_share_the_routes_under_names_of_their_own() {
         sources,
         ..ConnectorConfig::default()
     };
-    let seam: Arc<dyn Fabric> = Arc::new(fabric);
     let metrics = Arc::new(BrokerMetrics::new(2, Instant::now()));
     let mut seen = Vec::new();
     for number in 0..2 {
-        let link = link(&config, &config.brokers[0], number, &seam, &metrics, Tcp).unwrap();
-        let filters = (0..3).filter(|at| link.memory.subscriptions.id_of(*at).is_some());
+        let link = link(
+            &config,
+            &config.brokers[0],
+            (number, None),
+            &fabric,
+            &metrics,
+            Tcp,
+        )
+        .unwrap();
+        let filters = link.memory.subscriptions.filters();
         seen.push((link.client_id.as_str().to_owned(), filters.count()));
     }
     assert_eq!(seen, [("gw-1".to_owned(), 2), ("gw-2".to_owned(), 1)]);
@@ -104,7 +111,7 @@ async fn mqtt_13_3_mqtt_13_10_a_lost_session_is_subscribed_anew_and_counted() {
         let mut peer = world.connected(present).await;
         peer.settle().await;
         let options = peer.subscribes[0].filters.iter().next().unwrap().options;
-        assert!(options.no_local && options.retain_as_published);
+        assert!(!options.no_local && options.retain_as_published);
         handling.push(options.retain_handling);
     }
     use RetainHandling::{Send, SendIfNew};
@@ -125,22 +132,24 @@ async fn mqtt_13_9_a_refused_filter_breaks_its_route_alone() {
     let mut world = World::start(broker(), fabric, sources, Vec::new());
     let (_, mut peer) = world.dialled().await;
     peer.accept(false).await;
-    let subscribe = peer.hear_subscribe().await;
-    assert_eq!(subscribe.filters.count(), 2);
-    let codes = vec![ReasonCode::GrantedQos1, ReasonCode::NotAuthorized];
-    peer.suback(&subscribe, codes).await;
+    for code in [ReasonCode::GrantedQos1, ReasonCode::NotAuthorized] {
+        let subscribe = peer.hear_subscribe().await;
+        peer.suback(&subscribe, vec![code]).await;
+    }
     peer.publish("g", "", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let why = "the broker rejected the subscription: not authorized";
-    assert_eq!(world.fabric.reach_of("good"), Some(Reach::Here));
-    assert_eq!(world.fabric.reach_of("bad"), Some(Reach::Broken(why)));
+    let why = "the broker rejected the subscription: not authorized (filter \"b\")";
+    assert_eq!(world.fabric.state_of("good"), CONNECTED);
+    assert_eq!(
+        world.fabric.state_of("bad"),
+        Some(ConnectionState::Failed(why.into()))
+    );
     let begun = Instant::now();
     let answered = timeout(Duration::from_secs(61), peer.next()).await;
     assert!(answered.is_err(), "nothing but pings and the filter");
     assert!(begun.elapsed() >= Duration::from_secs(60));
-    assert_eq!(peer.subscribes.len(), 2);
-    assert_eq!(peer.subscribes[1].filters.count(), 1);
-    assert_eq!(world.fabric.reach_of("bad"), Some(Reach::Here));
+    assert_eq!(peer.subscribes.len(), 3);
+    assert_eq!(world.fabric.state_of("bad"), CONNECTED);
     assert_eq!((good.seen(), bad.seen()), (1, 0));
     world.stop().await;
 }

@@ -78,8 +78,8 @@ async fn mqtt_13_7_a_restart_resends_what_nobody_else_would() {
     let mut world = start(&fabric).await;
     let mut peer = world.connected(false).await;
     let (mut ids, mut settled) = (Vec::new(), Vec::new());
-    for (out, route, payload) in [(&one, "one", "1"), (&two, "two", "2"), (&two, "two", "3")] {
-        settled.push(out.push(envelope(route, "a", payload)).await.unwrap());
+    for (out, payload) in [(&one, "1"), (&two, "2"), (&two, "3")] {
+        settled.push(out.push(envelope("a", payload)));
         ids.push(peer.expect_publish().await.packet_id.unwrap());
     }
     peer.write(&Packet::PubRec(success(ids[1]))).await;
@@ -92,7 +92,7 @@ async fn mqtt_13_7_a_restart_resends_what_nobody_else_would() {
         let mut world = start(&fabric).await;
         let mut peer = world.connected(session_present).await;
         let mut seen = Vec::new();
-        let _new = one.push(envelope("one", "a", "new")).await.unwrap();
+        let _new = one.push(envelope("a", "new"));
         loop {
             match peer.next().await.unwrap() {
                 Packet::Publish(publish) if publish.payload == "new" => {
@@ -143,10 +143,10 @@ async fn mqtt_13_7_a_restart_leaves_to_the_source_what_it_repeats() {
     let mut peer = world.connected(false).await;
     let mut ids = Vec::new();
     let mut settled = Vec::new();
-    for (out, route) in [(&one, "one"), (&two, "two")] {
-        let mut message = envelope(route, "a", "x");
-        message.source_repeats = true;
-        settled.push(out.push(message).await.unwrap());
+    for out in [&one, &two] {
+        let mut message = envelope("a", "x");
+        message.redeliverable = true;
+        settled.push(out.push(message));
         ids.push(peer.expect_publish().await.packet_id.unwrap());
     }
     world.kill().await;
@@ -195,7 +195,7 @@ async fn mqtt_13_9_former_filters_are_unsubscribed() {
             .await;
         }
         peer.settle().await;
-        assert_eq!(peer.subscribes[0].filters.count(), 2);
+        assert_eq!(peer.subscribes.len(), 2);
         tokio::time::sleep(Duration::from_millis(20)).await;
         world.kill().await;
         assert_eq!(rows(&store).await, "FF");
@@ -216,7 +216,7 @@ async fn a_new_client_id_takes_over_what_the_old_one_owed() {
         let mut peer = world.connected(present).await;
         let mut settled = None;
         if name == "old" {
-            settled = Some(out.push(envelope("out", "a", "owed")).await.unwrap());
+            settled = Some(out.push(envelope("a", "owed")));
         }
         let publish = peer.expect_publish().await;
         assert_eq!((&publish.payload[..], publish.dup), (&b"owed"[..], present));
@@ -238,7 +238,7 @@ async fn mqtt_13_6_what_a_restart_owes_is_tried_again() {
         let mut world = World::start_on(&store, broker(), fabric, Vec::new(), sinks).await;
         let mut peer = world.connected(life > 0).await;
         if life == 0 {
-            let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+            let _settled = out.push(envelope("a", "1"));
             peer.expect_publish().await;
             tokio::time::sleep(Duration::from_millis(20)).await;
             world.kill().await;
@@ -265,7 +265,7 @@ async fn mqtt_n18_a_kill_loses_what_waits_for_a_broker_that_is_away() {
         let sinks = vec![sink("out", 1)];
         let mut world = World::start_on(&store, broker(), fabric, Vec::new(), sinks).await;
         if !present {
-            let _waits = out.push(envelope("out", "a", "lost")).await.unwrap();
+            let _waits = out.push(envelope("a", "lost"));
             let (_, _away) = world.dialled().await;
             world.kill().await;
             continue;
@@ -286,7 +286,7 @@ async fn gateway_7_4_what_goes_on_elsewhere_is_not_kept_for_a_broker_that_left()
         let sinks = vec![sink("out", 1)];
         let mut world = World::start_on(&store, broker(), fabric, Vec::new(), sinks).await;
         let mut peer = world.connected(false).await;
-        let unfinished = out.push(envelope("out", "a", "1")).await.unwrap();
+        let unfinished = out.push(envelope("a", "1"));
         peer.expect_publish().await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert_eq!(&*rows(&store).await, "Q", "nobody else would send it");

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use weida_bridge::{Outcome, Reach};
+use weida_bridge::Outcome;
 
 use super::super::config::QosCap;
 use super::peer::id;
@@ -20,8 +20,8 @@ async fn mqtt_18_38_the_brokers_receive_maximum_is_obeyed() {
         .await;
     let mut settled = Vec::new();
     for n in 0..30 {
-        let message = envelope("out", "a", &n.to_string());
-        settled.push(out.push(message).await.unwrap());
+        let message = envelope("a", &n.to_string());
+        settled.push(out.push(message));
     }
     let mut open = std::collections::VecDeque::new();
     for _ in 0..10 {
@@ -48,11 +48,9 @@ async fn mqtt_13_4_a_route_above_the_maximum_qos_is_broken_or_lowered() {
     for (cap, reach) in [
         (
             QosCap::Refuse,
-            Reach::Broken(
-                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
-            ),
+            ConnectionState::Failed("the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"".into()),
         ),
-        (QosCap::Lower, Reach::Here),
+        (QosCap::Lower, ConnectionState::Connected),
     ] {
         let fabric = MemoryFabric::new();
         let out = fabric.add_egress("out", 8);
@@ -63,8 +61,8 @@ async fn mqtt_13_4_a_route_above_the_maximum_qos_is_broken_or_lowered() {
         peer.accept_with(|connack| connack.properties.maximum_qos = Some(QoS::AtLeastOnce))
             .await;
         peer.settle().await;
-        assert_eq!(world.fabric.reach_of("out"), Some(reach));
-        let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+        assert_eq!(world.fabric.state_of("out"), Some(reach));
+        let _settled = out.push(envelope("a", "1"));
         if cap == QosCap::Lower {
             assert_eq!(peer.expect_publish().await.qos, QoS::AtLeastOnce);
         } else {
@@ -87,13 +85,16 @@ async fn mqtt_13_4_retained_messages_go_where_they_are_kept() {
         let (_, mut peer) = world.dialled().await;
         peer.accept_with(|connack| connack.properties.retain_available = Some(available))
             .await;
-        let _settled = out.push(envelope("out", "a", "1")).await.unwrap();
+        let _settled = out.push(envelope("a", "1"));
         if available {
             assert!(peer.expect_publish().await.retain);
         } else {
             peer.settle().await;
             let why = "the broker does not support retained messages; remove to.retain";
-            assert_eq!(world.fabric.reach_of("out"), Some(Reach::Broken(why)));
+            assert_eq!(
+                world.fabric.state_of("out"),
+                Some(ConnectionState::Failed(why.into()))
+            );
         }
         world.stop().await;
     }
@@ -112,7 +113,7 @@ async fn mqtt_13_4_keep_alive_and_aliases_are_the_brokers() {
     })
     .await;
     for known in [false, true] {
-        drop(out.push(envelope("out", "a", "1")).await.unwrap().await);
+        drop(out.push(envelope("a", "1")).await);
         let publish = peer.expect_publish().await;
         assert!(publish.properties.topic_alias.is_some());
         assert_eq!(publish.topic.is_empty(), known);

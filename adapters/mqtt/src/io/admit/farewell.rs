@@ -104,9 +104,10 @@ async fn part<I: Intakes>(
         stream,
         write,
         connection,
-        intake,
-        undecided,
+        mut intake,
+        mut undecided,
     } = driver.release(will);
+    intake.flush(|serial, verdict| undecided.settle(serial, verdict));
     // Without a route's answer to wait for, whoever is back already has to find how its exchanges stand.
     let undecided = (!intake.is_idle()).then_some(undecided);
     drop((connected.claim, connected.counted));
@@ -122,6 +123,7 @@ async fn finish<N: Intake>(finisher: &Finisher, mut intake: N, mut undecided: Un
     if room.is_none() {
         // Clients that come and go in front of a full route must not fill our memory, nor the listener's places.
         intake.abandon();
+        intake.flush(|serial, verdict| undecided.settle(serial, verdict));
         room = finisher.room(&intake);
     }
     if intake.is_idle() {

@@ -62,6 +62,13 @@ impl Held {
         in_flight.position(|row| row.packet_id == packet_id)
     }
 
+    /// Stops routes from waiting for the copies that this connection holds.
+    pub(super) fn mark_overdue(&mut self) {
+        let sent = self.in_flight.iter_mut().map(|row| &mut row.copy);
+        sent.chain(&mut self.copies)
+            .for_each(MessageCopy::mark_overdue);
+    }
+
     /// Tells the session's queue what is finished, all at once: whoever publishes needs that queue too.
     pub(super) fn settle(&mut self) {
         if !self.finished.is_empty() {

@@ -59,7 +59,11 @@ impl<I: Intakes> Driver<I> {
             Ok(()) => self.hand_out(publish, serial, everybody),
             Err(refused) => {
                 self.tell_refused(refused, Some(&publish.topic));
-                (Verdict::Refused(refused), Offered::default())
+                let verdict = match refused.cause {
+                    Cause::TooLarge => self.reject_too_large(publish, serial, refused),
+                    _ => Verdict::Refused(refused),
+                };
+                (verdict, Offered::default())
             }
         };
         match serial {
@@ -103,6 +107,26 @@ impl<I: Intakes> Driver<I> {
         Ok(())
     }
 
+    /// Passes a message that exceeds the listener's limit to its routes, which dead-letter it.
+    fn reject_too_large(
+        &mut self,
+        mut publish: Publish,
+        serial: Option<u64>,
+        refused: RefusedPublish,
+    ) -> Verdict {
+        self.intake.admit(&mut publish);
+        let routes = self.intake.reject_too_large(&publish, serial, self.now);
+        let Some(serial) = serial.filter(|_| routes > 0) else {
+            return Verdict::Refused(refused);
+        };
+        self.acks.line.expect(serial, routes);
+        // A 3.1.1 client would resend a refused message, and each copy would be a dead letter.
+        match self.is_v5() {
+            true => Verdict::Refused(refused),
+            false => Verdict::Done,
+        }
+    }
+
     /// Grants, payload format, reserved names.
     fn judge(&mut self, publish: &mut Publish) -> Result<(), RefusedPublish> {
         let access = self.attached.access();
@@ -124,7 +148,8 @@ impl<I: Intakes> Driver<I> {
                 Cause::TooLarge,
             ));
         }
-        self.intake.admit(publish)
+        self.intake.admit(publish);
+        Ok(())
     }
 
     /// To open requests, routes and local subscribers. The verdict is that of the requests and

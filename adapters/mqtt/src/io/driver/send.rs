@@ -52,7 +52,13 @@ impl<I: Intakes> Driver<I> {
                 if self.held.recalling.is_some() {
                     self.recall(cx);
                 }
-                let more = self.session.outbound().pull(pull, &mut self.held.copies);
+                let mut outbound = self.session.outbound();
+                let more = outbound.pull(pull, &mut self.held.copies);
+                let has_room = outbound.take_room_for_routes();
+                drop(outbound);
+                if has_room {
+                    self.session.notify_routes();
+                }
                 if more && self.recall(cx) && self.held.copies.is_empty() {
                     continue;
                 }

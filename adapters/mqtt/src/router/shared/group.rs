@@ -9,7 +9,7 @@ use super::{Line, ShareTerms};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::{Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-use crate::router::{Message, Publication, Subscription};
+use crate::router::{Message, Placement, Publication, Recipient, Subscription, Ticket, Tracker};
 use crate::session::{Keeper, MessageCopy, Session, Token};
 use crate::store::keys::{Lane, StoredKey};
 
@@ -42,6 +42,8 @@ struct State {
     /// The member whose turn it is.
     next: usize,
     line: Line,
+    /// A routed message was turned back because the line was full.
+    route_waits: bool,
 }
 
 /// What became of a message.
@@ -53,6 +55,8 @@ pub(crate) enum Handed {
     Waits,
     /// A bound cost it.
     Dropped,
+    /// It exceeds the Maximum Packet Size of every connected member.
+    TooLarge,
     /// No member could ever have it now.
     Nobody,
 }
@@ -73,6 +77,7 @@ impl ShareGroup {
                 members: Vec::new(),
                 next: 0,
                 line: Line::new(terms, keeper),
+                route_waits: false,
             }),
             stored,
             waits: AtomicBool::new(false),
@@ -141,6 +146,9 @@ impl ShareGroup {
                 state.line.lose(copy);
             }
         }
+        if !has_responsive_member(&state) {
+            state.line.mark_overdue();
+        }
         self.settle(&state);
         Some(state.members.len())
     }
@@ -152,20 +160,78 @@ impl ShareGroup {
         publication: &Publication<'_>,
     ) -> (Handed, Token) {
         let mut state = self.lock();
+        match publication.tracker {
+            Some(tracker) => self.take_routed(&mut state, message, publication, tracker),
+            None => self.place(&mut state, message, publication, None),
+        }
+    }
+
+    /// Takes a routed message, under the same rules as the queue of a session.
+    fn take_routed(
+        self: &Arc<Self>,
+        state: &mut State,
+        message: &Arc<Message>,
+        publication: &Publication<'_>,
+        tracker: &Tracker<'_>,
+    ) -> (Handed, Token) {
+        let recipient = Recipient::SharedGroup;
+        let qos0 = message.publish().qos == QoS::AtMostOnce;
+        if !qos0 && state.line.rejects(message.cost()) {
+            tracker.record(Placement::Full);
+            state.route_waits = true;
+            return (Handed::Dropped, Token::KEPT);
+        }
+        // The line outlives connections if any member does.
+        let mut members = state.members.iter();
+        let placement = match qos0 {
+            false if members.any(|member| member.session.is_persistent()) => Placement::Stored,
+            false if tracker.confirm => Placement::Confirming,
+            false | true => Placement::Sent,
+        };
+        let mut ticket = match placement {
+            Placement::Confirming => Some(tracker.confirmation(recipient)),
+            _ if !qos0 && tracker.backpressure && state.line.is_tight() => Some(tracker.delay()),
+            _ => None,
+        };
+        if ticket.is_some() && !has_responsive_member(state) {
+            ticket = ticket.and_then(Ticket::into_overdue);
+        }
+        let (handed, kept) = self.place(state, message, publication, ticket);
+        match handed {
+            Handed::To(_) | Handed::Waits => tracker.record(placement),
+            Handed::Dropped => tracker.record(Placement::Dropped),
+            Handed::TooLarge => tracker.confirmation(recipient).refused(),
+            Handed::Nobody => {}
+        }
+        (handed, kept)
+    }
+
+    /// Stops routes from waiting for the line if no member is responsive.
+    pub(super) fn release_routes(&self) {
+        let mut state = self.lock();
+        if !state.line.is_empty() && !has_responsive_member(&state) {
+            state.line.mark_overdue();
+        }
+    }
+
+    fn place(
+        self: &Arc<Self>,
+        state: &mut State,
+        message: &Arc<Message>,
+        publication: &Publication<'_>,
+        ticket: Option<Ticket>,
+    ) -> (Handed, Token) {
         let qos = message.publish().qos;
         let copy = MessageCopy {
-            ticket: match publication.settlement {
-                Some(settlement) if qos != QoS::AtMostOnce => Some(settlement.ticket()),
-                _ => None,
-            },
+            ticket,
             share: Some(Arc::clone(self)),
             ..MessageCopy::new(Arc::clone(message), qos)
         };
-        let first = self.first(&state, message, publication.origin);
+        let first = self.first(state, message, publication.origin);
         // What waits was here before; QoS 0 has no order with it.
         let mut copy = if state.line.is_empty() || qos == QoS::AtMostOnce {
             match offer(&state.members, first, copy, Ready::Now) {
-                Ok((at, kept)) => return (self.handed(&mut state, at), kept),
+                Ok((at, kept)) => return (self.handed(state, at), kept),
                 Err(copy) => copy,
             }
         } else {
@@ -177,12 +243,12 @@ impl ShareGroup {
             if let Some(ticket) = copy.ticket.take() {
                 ticket.refused();
             }
-            return (Handed::Dropped, Token::KEPT);
+            return (Handed::TooLarge, Token::KEPT);
         }
         if !waits {
             // It cannot wait here, so it waits at somebody who is connected.
             return match offer(&state.members, first, copy, Ready::Connected) {
-                Ok((at, kept)) => (self.handed(&mut state, at), kept),
+                Ok((at, kept)) => (self.handed(state, at), kept),
                 Err(copy) if is_connected(&state.members) => {
                     state.line.lose(copy);
                     (Handed::Dropped, Token::KEPT)
@@ -199,12 +265,12 @@ impl ShareGroup {
         // nothing else would make this member look.
         let idle = members.find(|it| it.is_ready(&copy, Ready::Now));
         let idle = idle.map(|it| Arc::clone(&it.session));
-        let outlives = outlives(&state);
+        let outlives = outlives(state);
         let (taken, kept) = state.line.push_back(copy, outlives);
         self.waits.store(true, Ordering::Release);
         if was_empty {
             // A member that got room since it was asked may have looked before something waited.
-            self.hand_on(&mut state);
+            self.hand_on(state);
         }
         if let Some(idle) = idle.filter(|_| !state.line.is_empty()) {
             idle.waker().wake();
@@ -251,6 +317,9 @@ impl ShareGroup {
             state.line.put_back(copy);
         }
         self.settle(&state);
+        if !state.line.is_tight() && std::mem::take(&mut state.route_waits) {
+            session.notify_routes();
+        }
         starved
     }
 
@@ -262,6 +331,8 @@ impl ShareGroup {
             state.line.push_front(copy, outlives);
         }
         self.hand_on(&mut state);
+        drop(state);
+        self.release_routes();
     }
 
     /// Whether others get a copy that a member was sent and did not acknowledge before its connection ended.
@@ -328,6 +399,11 @@ impl ShareGroup {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn has_responsive_member(state: &State) -> bool {
+    let mut members = state.members.iter();
+    members.any(|member| member.session.outbound().is_responsive())
 }
 
 /// Whether a member outlives the process, and what waits with it.

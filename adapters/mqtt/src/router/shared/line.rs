@@ -64,22 +64,17 @@ impl Line {
         self.copies.is_empty()
     }
 
-    /// Puts a copy behind the others; false when the bound cost it or an older one. `outlives`: it has to outlive the
+    /// Puts a copy behind the others; false when the bound cost it. `outlives`: it has to outlive the
     /// process, and does when the token is kept.
     pub(super) fn push_back(&mut self, mut copy: MessageCopy, outlives: bool) -> (bool, Token) {
-        let drops_oldest = matches!(
-            self.terms.queue.full,
-            QueueFull::DropOldest | QueueFull::DropOldestQos0First
-        );
-        let mut all = true;
+        let drops_oldest = self.drops_oldest();
         while !self.reserve(&mut copy) {
-            all = false;
             let oldest = if drops_oldest { self.pop_front() } else { None };
             let Some(oldest) = oldest else {
-                self.lose(copy);
+                self.evict(copy);
                 return (false, Token::KEPT);
             };
-            self.lose(oldest);
+            self.evict(oldest);
         }
         let kept = if outlives {
             self.numbers.end += 1;
@@ -89,7 +84,7 @@ impl Line {
             Token::KEPT
         };
         self.copies.push_back(copy);
-        (all, kept)
+        (true, kept)
     }
 
     /// Puts a copy back that was taken out and that nobody took.
@@ -123,9 +118,42 @@ impl Line {
     pub(super) fn lose(&self, copy: MessageCopy) {
         self.count_lost();
         self.keeper.finished(&copy, false);
-        if let Some(ticket) = copy.ticket {
+    }
+
+    /// Drops a copy under the overflow policy.
+    fn evict(&self, mut copy: MessageCopy) {
+        if let Some(ticket) = copy.ticket.take() {
             ticket.refused();
         }
+        self.lose(copy);
+    }
+
+    /// Returns whether the line is full and would drop a new copy rather than an old one.
+    pub(super) fn rejects(&self, bytes: usize) -> bool {
+        !self.fits(bytes) && !self.drops_oldest()
+    }
+
+    /// Returns whether the line is more than half full.
+    pub(super) fn is_tight(&self) -> bool {
+        let limits = &self.terms.queue;
+        self.copies.len() * 2 > limits.messages || self.bytes * 2 > limits.bytes
+    }
+
+    pub(super) fn mark_overdue(&mut self) {
+        self.copies.iter_mut().for_each(MessageCopy::mark_overdue);
+    }
+
+    fn fits(&self, bytes: usize) -> bool {
+        let limits = &self.terms.queue;
+        self.copies.len() < limits.messages
+            && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes)
+    }
+
+    fn drops_oldest(&self) -> bool {
+        matches!(
+            self.terms.queue.full,
+            QueueFull::DropOldest | QueueFull::DropOldestQos0First
+        )
     }
 
     pub(super) fn count_lost(&self) {
@@ -134,11 +162,7 @@ impl Line {
     }
 
     fn reserve(&mut self, copy: &mut MessageCopy) -> bool {
-        let limits = &self.terms.queue;
-        let bytes = copy.message.cost();
-        let fits = self.copies.len() < limits.messages
-            && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes);
-        let body = if fits {
+        let body = if self.fits(copy.message.cost()) {
             self.share.take(&copy.message)
         } else {
             None

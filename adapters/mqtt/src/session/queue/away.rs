@@ -194,7 +194,7 @@ impl Outbound {
 
     /// A connection begins; what the last one left in flight has to be sent again, in this order. [mqtt 4.6]
     pub(crate) fn arrive(&mut self) -> VecDeque<Row> {
-        (self.signalled, self.urged) = (false, false);
+        (self.signalled, self.urged, self.stalled) = (false, false, false);
         if self.client == Client::Away {
             self.client = Client::Here;
             self.metrics.sessions_away.sub(1);

@@ -13,10 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{
-    AckOn, DeliveryClass, Direction, Envelope, Fabric, MemoryFabric, Pattern, RetainPolicy, Route,
-    RouteId, Store, Template, WEIDA,
+    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Route, RouteId, Store, Template, Topic,
+    WEIDA,
 };
-use weida_core::Topic;
 use weida_mqtt::config::{
     AuthMethod, Config, CredentialFile, EgressRoute, Grant, GrantFilter, IngressRoute,
     ListenerConfig, TopicFilter, Who,
@@ -70,55 +69,42 @@ pub(crate) fn filters(texts: &[&str]) -> Vec<GrantFilter> {
         .collect()
 }
 
-pub(crate) fn route(id: &str, pattern: Pattern, ack_on: AckOn) -> Route {
-    let direction = pattern.direction();
-    let space = if direction == Direction::Ingress {
-        WEIDA
-    } else {
-        MQTT
-    };
+fn route(id: &str, ack_on: AckOn) -> Route {
     Route {
-        id: RouteId::new(id),
-        direction,
-        pattern,
+        is_request: ack_on == AckOn::Reply,
         delivery: match ack_on {
             AckOn::Sent => DeliveryClass::AtMostOnce,
             _ => DeliveryClass::AtLeastOnce,
         },
         ack_on,
-        topic: Template::parse("{topic}", &space).unwrap(),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
         timeout: Some(Duration::from_secs(2)),
-        loss: Vec::new(),
+        ..Route::new(RouteId::new(id), Template::parse("{topic}", &MQTT).unwrap())
     }
 }
 
-pub(crate) fn ingress(id: &str, filter: &str, pattern: Pattern, ack_on: AckOn) -> IngressRoute {
-    IngressRoute::new(
-        route(id, pattern, ack_on),
-        "mqtt",
-        TopicFilter::parse(filter).unwrap(),
-    )
+pub(crate) fn ingress(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
+    let filter = TopicFilter::parse(filter).unwrap();
+    IngressRoute::new(route(id, ack_on), "mqtt", filter)
 }
 
 pub(crate) fn push(id: &str, filter: &str) -> IngressRoute {
-    ingress(id, filter, Pattern::Push, AckOn::Receipt)
+    ingress(id, filter, AckOn::Receipt)
 }
 
-pub(crate) fn egress(id: &str, pattern: Pattern, ack_on: AckOn) -> EgressRoute {
-    EgressRoute::new(route(id, pattern, ack_on), "mqtt")
+pub(crate) fn requests(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
+    let mut ingress = ingress(id, filter, ack_on);
+    ingress.route.is_request = true;
+    ingress
 }
 
-pub(crate) fn envelope(route: &str, topic: &str, payload: &[u8]) -> Envelope {
-    let topic = Topic::new(topic.to_owned()).unwrap();
-    Envelope::new(
-        RouteId::new(route),
-        topic,
-        Bytes::copy_from_slice(payload),
-        Instant::now(),
-    )
+pub(crate) fn egress(id: &str, ack_on: AckOn) -> EgressRoute {
+    EgressRoute::new(route(id, ack_on), "mqtt")
+}
+
+/// Creates a message with a topic in weida syntax.
+pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {
+    let payload = Bytes::copy_from_slice(payload);
+    Envelope::new(Topic::new(&WEIDA, topic), payload, Instant::now())
 }
 
 impl World {

@@ -1,48 +1,100 @@
 use bytes::Bytes;
-use weida_bridge::RouteId;
-use weida_core::Topic;
+use weida_bridge::{MessageId, Topic};
 
 use super::*;
 
 const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 fn envelope() -> Envelope {
-    let topic = Topic::new("a").unwrap();
-    Envelope::new(RouteId::new("r"), topic, Bytes::new(), Instant::now())
+    Envelope::new(Topic::default(), Bytes::new(), Instant::now())
 }
 
-fn incoming(pairs: &[(&str, &str)]) -> Incoming {
+fn cross_from(
+    pairs: &[(&str, &str)],
+    delivered: Option<&AckAddress>,
+) -> Result<(Envelope, u64), MetaError> {
     let mut headers = Headers::new();
     for (name, value) in pairs {
         headers.push(name, value).unwrap();
     }
-    Incoming {
-        subject: "a.b".into(),
-        reply: None,
-        headers,
-        status: None,
-        payload: Bytes::new(),
-    }
-}
-
-fn cross(pairs: &[(&str, &str)], drop_meta: &[&str]) -> Result<(Envelope, u64), MetaError> {
-    let mut crossed = envelope();
     let crossing = Crossing {
-        message: &incoming(pairs),
-        delivered: None,
+        subject: "a.b",
+        has_reply: false,
+        headers: &headers,
+        delivered,
         queue: None,
-        drop_meta: &drop_meta.iter().copied().collect(),
     };
+    let mut crossed = envelope();
     let removed = crossing.fill(&mut crossed)?;
     Ok((crossed, removed))
 }
 
-fn back(envelope: &Envelope) -> Result<Vec<(String, String)>, DropCause> {
-    let headers = from_envelope(envelope, &MetaNames::default())?;
-    let pairs = headers
-        .iter()
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    Ok(pairs.collect())
+fn cross(pairs: &[(&str, &str)]) -> Result<(Envelope, u64), MetaError> {
+    cross_from(pairs, None)
+}
+
+fn encoder(destination: Destination, allowed: &[&str]) -> HeaderEncoder {
+    HeaderEncoder::new(destination, allowed.iter().copied().collect())
+}
+
+fn lines(encoder: &mut HeaderEncoder, envelope: &Envelope) -> Result<Vec<String>, String> {
+    encoder.encode(envelope)?;
+    let headers = encoder.headers.iter();
+    Ok(headers
+        .map(|(name, value)| format!("{name}: {value}"))
+        .collect())
+}
+
+fn back(envelope: &Envelope) -> Result<Vec<String>, String> {
+    lines(&mut encoder(Destination::Subject, &[]), envelope)
+}
+
+#[test]
+fn senders_id_commands_a_stream_only_if_the_route_allows_it() {
+    let (from_nats, _) = cross(&[("Nats-Msg-Id", "7")]).unwrap();
+    let mut from_mqtt = envelope();
+    from_mqtt.meta.push("message-id", "7").unwrap();
+    let (plain, commanding) = (["message-id: 7"], ["Nats-Msg-Id: 7"]);
+    assert_eq!(back(&from_nats).unwrap(), commanding);
+    assert_eq!(
+        back(&from_mqtt).unwrap(),
+        plain,
+        "a stream may capture the subject"
+    );
+    for mut message in [from_nats, from_mqtt] {
+        let mut allowing = encoder(Destination::Stream, &["Nats-Msg-Id"]);
+        assert_eq!(
+            lines(&mut encoder(Destination::Stream, &[]), &message).unwrap(),
+            plain
+        );
+        assert_eq!(lines(&mut allowing, &message).unwrap(), commanding);
+        message.id = MessageId::anew();
+        assert_eq!(
+            lines(&mut allowing, &message).unwrap(),
+            plain,
+            "replayed on purpose"
+        );
+    }
+    let (both, _) = cross(&[("Nats-Msg-Id", "7"), ("message-id", "8")]).unwrap();
+    assert_eq!(back(&both).unwrap(), ["Nats-Msg-Id: 7", "message-id: 8"]);
+}
+
+#[test]
+fn reused_encoder_keeps_nothing_of_the_previous_message() {
+    let mut encoder = encoder(Destination::Subject, &[]);
+    let (mut first, _) = cross(&[("a", "1"), ("Content-Type", "text/plain")]).unwrap();
+    let mut rejected = envelope();
+    rejected.meta.push("b", "2").unwrap();
+    rejected.meta.push("Nats-Rollup", "all").unwrap();
+    assert_eq!(
+        lines(&mut encoder, &first).unwrap(),
+        ["a: 1", "Content-Type: text/plain"]
+    );
+    first.content_type = None;
+    assert_eq!(lines(&mut encoder, &first).unwrap(), ["a: 1"]);
+    assert!(lines(&mut encoder, &rejected).is_err());
+    assert_eq!(lines(&mut encoder, &first).unwrap(), ["a: 1"]);
+    assert_eq!(lines(&mut encoder, &envelope()), Ok(Vec::new()));
 }
 
 #[test]
@@ -55,31 +107,31 @@ fn nats_5_headers_cross_and_come_back() {
         ("traceparent", PARENT),
         ("tracestate", "vendor=1"),
     ];
-    let (mut crossed, removed) = cross(&sent, &["nats.*"]).unwrap();
+    let (mut crossed, removed) = cross(&sent).unwrap();
     assert_eq!(removed, 0);
     assert_eq!(crossed.meta.get("message-id"), Some("m1"));
     assert_eq!(crossed.trace.as_ref().unwrap().parent, PARENT);
     crossed.via.push([7; 8]).unwrap();
-    let mut expected: Vec<_> = sent.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
-    expected.push(("Weida-Via".to_owned(), "0707070707070707".to_owned()));
+    let mut expected: Vec<_> = sent.map(|(a, b)| format!("{a}: {b}")).into();
+    expected.push("Weida-Via: 0707070707070707".to_owned());
     assert_eq!(back(&crossed).unwrap(), expected);
 }
 
 /// What a stream was told about a message is not told to the next one; what only gateways write is removed.
 #[test]
 fn nats_5_names_of_the_server_and_of_gateways_do_not_cross() {
-    let (crossed, removed) = cross(
-        &[
-            ("Nats-Expected-Stream", "A"),
-            ("Weida-Peer", "sha256:00"),
-            ("mqtt.retain", "1"),
-            ("x", "y"),
-        ],
-        &["nats.*"],
-    )
+    let (crossed, removed) = cross(&[
+        ("Nats-Expected-Stream", "A"),
+        ("Weida-Peer", "sha256:00"),
+        ("mqtt.retain", "1"),
+        ("x", "y"),
+    ])
     .unwrap();
     assert_eq!(removed, 2);
-    assert_eq!(crossed.meta.iter().collect::<Vec<_>>(), [("x", "y")]);
+    assert_eq!(
+        crossed.meta.iter().collect::<Vec<_>>(),
+        [("x", "y"), ("nats.subject", "a.b")]
+    );
 }
 
 #[test]
@@ -93,41 +145,27 @@ fn nats_14_a_header_that_cannot_be_spelled_refuses_the_transfer() {
     ] {
         let mut envelope = envelope();
         envelope.meta.push(name, value).unwrap();
-        assert_eq!(back(&envelope), Err(DropCause::BadPayload), "{name:?}");
+        assert!(back(&envelope).unwrap_err().contains(name), "{name:?}");
     }
     let mut allowed = envelope();
     allowed.meta.push("Nats-Rollup", "sub").unwrap();
-    let headers = from_envelope(&allowed, &["Nats-Rollup"].into_iter().collect()).unwrap();
-    assert_eq!(headers.get("Nats-Rollup"), Some("sub"));
+    let headers = lines(
+        &mut encoder(Destination::Stream, &["Nats-Rollup"]),
+        &allowed,
+    );
+    assert_eq!(headers.unwrap(), ["Nats-Rollup: sub"]);
 }
 
 #[test]
-fn gateway_10_33_headers_do_not_cross_and_ours_take_no_place() {
-    let many = |count| vec![("k", "v"); count];
-    assert!(cross(&many(32), &[]).is_ok());
-    assert_eq!(
-        cross(&many(33), &[]).err(),
-        Some(MetaError::TooMany { max_entries: 32 })
-    );
-    let (crossed, _) = cross(&many(33), &["other"]).unwrap();
-    assert_eq!(
-        crossed.meta.len(),
-        32,
-        "a route that leaves headers behind takes what fits"
-    );
+fn headers_are_limited_by_bytes_only() {
+    let (crossed, _) = cross(&[("k", "v"); 1000]).unwrap();
+    assert_eq!(back(&crossed).unwrap().len(), 1000);
 }
 
 #[test]
 fn nats_5_a_delivery_says_where_it_comes_from() {
     let from = AckAddress::parse("$JS.ACK.ORDERS.weida.3.17.21.1700000000000000000.4").unwrap();
-    let mut crossed = envelope();
-    let crossing = Crossing {
-        message: &incoming(&[]),
-        delivered: Some(&from),
-        queue: None,
-        drop_meta: &MetaNames::default(),
-    };
-    crossing.fill(&mut crossed).unwrap();
+    let (crossed, _) = cross_from(&[], Some(&from)).unwrap();
     for (name, value) in [
         ("nats.stream", "ORDERS"),
         ("nats.stream-seq", "17"),
@@ -149,18 +187,11 @@ fn gateway_8_the_lifetime_of_a_message_goes_on_inside() {
     ] {
         assert_eq!(lifetime(text), lives.map(Duration::from_secs), "{text}");
     }
-    let (crossed, _) = cross(&[("Nats-TTL", "60")], &[]).unwrap();
+    let (crossed, _) = cross(&[("Nats-TTL", "60")]).unwrap();
     let left = crossed.expires_at.unwrap() - crossed.received_at;
     assert_eq!(left, Duration::from_secs(60));
     // Taken long ago: its time is over.
     let old = AckAddress::parse("$JS.ACK.S.C.1.1.1.1700000000000000000.0").unwrap();
-    let mut crossed = envelope();
-    let crossing = Crossing {
-        message: &incoming(&[("Nats-TTL", "60")]),
-        delivered: Some(&old),
-        queue: None,
-        drop_meta: &MetaNames::default(),
-    };
-    crossing.fill(&mut crossed).unwrap();
+    let (crossed, _) = cross_from(&[("Nats-TTL", "60")], Some(&old)).unwrap();
     assert!(crossed.is_expired(crossed.received_at));
 }

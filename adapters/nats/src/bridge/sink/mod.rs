@@ -2,40 +2,38 @@
 //!
 //! | File | Job |
 //! | --- | --- |
-//! | `outgoing` | a message of a route becomes one for the broker |
-//! | `write` | messages of a route to a subject |
-//! | `errands` | messages of a route that somebody answers for: a stream, a bucket, a responder |
+//! | `encode` | builds the subject and headers of a message |
+//! | `outbox` | the deliveries that a publisher holds |
+//! | `publisher` | publishes to subjects, streams and buckets |
+//! | `stream` | the acknowledgements of a stream or bucket |
+//! | `requester` | sends requests and gets values from a bucket |
 
-mod errands;
-mod outgoing;
-mod write;
+mod encode;
+mod outbox;
+mod publisher;
+mod requester;
+mod stream;
 
-use std::sync::Arc;
+use weida_bridge::{Fabric, FabricError};
 
-use weida_bridge::Fabric;
-
-use self::errands::Errand;
-pub(super) use self::errands::Errands;
-pub(super) use self::write::Write;
-use super::{Unknown, Work};
+pub(super) use self::publisher::Publisher;
+pub(super) use self::requester::Requester;
+use super::Work;
 use crate::client::{Broker, BrokerSink, Target};
 
-/// Takes the deliveries of a route from the fabric.
+/// Attaches a sink to its route.
 pub(crate) fn sink(
-    fabric: &Arc<dyn Fabric>,
+    fabric: &dyn Fabric,
     broker: &Broker,
     config: &BrokerSink,
-) -> Result<Work, Unknown> {
-    let deliveries = fabric.deliveries(&config.route.id);
-    let deliveries = deliveries.map_err(|source| Unknown {
-        route: config.route.id.clone(),
-        source,
-    })?;
+) -> Result<Work, FabricError> {
+    let sink = fabric.sink(&config.route.id)?;
     Ok(match &config.to {
-        Target::Subject => Work::Write(Write::new(broker, config.clone(), deliveries)),
-        Target::Ask(_) | Target::Stream(_) | Target::Put { .. } | Target::Get { .. } => {
-            let errand = Errand::new(broker, config.clone());
-            Work::Errands(Errands::new(errand, deliveries))
+        Target::Subject | Target::Stream(_) | Target::Put { .. } => {
+            Work::Publish(Box::new(Publisher::new(broker, config, sink)))
+        }
+        Target::Ask(_) | Target::Get { .. } => {
+            Work::Request(Box::new(Requester::new(broker, config, sink)))
         }
     })
 }

@@ -1,433 +1,183 @@
-//! Messages of a durable consumer into a route, acknowledged last. [nats 4]
+//! Feeds the messages of a durable consumer into a route, and acknowledges them afterwards.
 //!
-//! ```text
-//! pull ──> hand ──> inlet (the route) ──> verdict ──> acknowledged ──> out of hand
-//!            └──── "still at it", every third of ack_wait, up to max_hold ────┘
-//! ```
-//!
-//! What is in hand outlives the connection: an acknowledgement is good on any. What nobody acknowledges comes again, or has been given
-//! up by its consumer, and is a dead letter then.
+//! A message that waits in the route is kept with progress acknowledgements, which do not count
+//! toward `max_deliver`. What the source holds outlives a connection, because an acknowledgement is
+//! valid on any.
 
-mod farewell;
-mod last_chance;
+mod exhausted;
+mod session;
 mod unreadable;
 
 use std::convert::Infallible;
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::stream::StreamExt;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
-use weida_bridge::{DeliveryClass, DropCause, Envelope, Fabric, FabricErrorKind, Outcome, RouteId};
-
-pub(super) use self::last_chance::is_advisory;
-
-use self::last_chance::{LookBack, Sought};
-use self::unreadable::Suspicion;
-use super::fetcher::{Fetcher, of_status};
-use super::inlet::{Done, Inlet};
-use super::taker::Taker;
-use crate::bridge::settle::{self, Wanted};
-use crate::client::{
-    AckMode, Api, Bound, End, Incoming, Line, Reader, Role, Seat, StreamOrigin, Unreadable, Wire,
-    bind,
+use tracing::warn;
+use weida_bridge::{
+    Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
-use crate::codec::Subject;
+
+pub(super) use self::exhausted::is_advisory;
+
+use self::exhausted::Exhausted;
+use self::session::Session;
+use self::unreadable::Suspicion;
+use super::convert::{Converted, Converter};
+use crate::client::{Bound, End, Incoming, Role, Seat, StreamOrigin, Unreadable, Wire};
 use crate::metrics::{BrokerMetrics, Ended};
-use crate::state::{Ack, AckAddress, Again, Hand, Pull, PullTerms, Word};
+use crate::state::{AckAddress, AckKind, PendingAcks};
 
-/// Messages taken in one go before anything else has its turn.
-const ROUND: usize = 64;
-/// The server has nothing to send, and says that it is there.
-const IDLE: u16 = 100;
-
-/// A route that reads a stream.
-pub(crate) struct Consume {
+/// The source of a route that reads a stream. Its tags are stream sequences.
+pub(crate) struct Consumer {
     origin: StreamOrigin,
     domain: Option<Box<str>>,
-    fabric: Arc<dyn Fabric>,
-    taker: Taker,
-    /// Its tokens are places in the stream.
-    inlet: Inlet<u64>,
-    hand: Hand,
-    again: Again,
+    is_at_most_once: bool,
+    /// Makes the message IDs of two consumers of one stream differ.
+    id_salt: u64,
+    converter: Converter,
+    source: SourceHandle,
+    acks: Vec<Ack>,
+    pending: PendingAcks,
+    /// Messages that have not been offered to the route, because earlier ones may be missing.
+    received: Vec<(u64, Converted)>,
+    /// The route's messages were recalled for the current suspension.
+    recalled: bool,
+    /// Whether another client has taken messages from the consumer; `None` before the first pull.
+    is_shared: Option<bool>,
+    exhausted: Exhausted,
     suspicion: Suspicion,
-    /// Whether somebody looked for what was given up before this process was there.
-    earlier: LookBack,
-    /// Cancelled when we leave: the route lets go of what it has not delivered.
-    leaves: CancellationToken,
 }
 
-/// What one connection is for, beside the messages.
-struct Desk {
-    line: Line,
-    api: Api,
-    bound: Bound,
-    /// Where acknowledgements are answered.
-    answers: String,
-}
-
-impl Consume {
+impl Consumer {
     pub(super) fn new(
-        fabric: Arc<dyn Fabric>,
-        origin: StreamOrigin,
+        route: &Route,
+        origin: &StreamOrigin,
         domain: Option<Box<str>>,
-        taker: Taker,
-        inlet: Inlet<u64>,
+        converter: Converter,
+        source: SourceHandle,
     ) -> Self {
+        let digest = Sha256::digest(origin.consumer.as_bytes());
         Self {
-            origin,
+            origin: origin.clone(),
             domain,
-            fabric,
-            taker,
-            inlet,
-            hand: Hand::default(),
-            again: Again::default(),
+            is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
+            id_salt: u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default()),
+            converter,
+            source,
+            acks: Vec::new(),
+            pending: PendingAcks::default(),
+            received: Vec::new(),
+            recalled: false,
+            is_shared: None,
+            exhausted: Exhausted::default(),
             suspicion: Suspicion::default(),
-            earlier: LookBack::Due,
-            leaves: CancellationToken::new(),
         }
     }
 
-    pub(in crate::bridge) const fn route(&self) -> &RouteId {
-        &self.taker.route.id
-    }
-
-    async fn run(
-        &mut self,
-        wire: &mut Wire,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> Result<Infallible, End> {
-        if !wire.facts.inbox {
-            return Err(End::broken(
-                Ended::Unfit,
-                "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix",
-            ));
-        }
-        let line = wire.line.clone();
-        let api = Api::new(line.clone(), self.domain.as_deref());
-        let facts = wire.facts.clone();
-        let bound = seat
-            .attend(wire, bind(&api, &facts, &self.origin))
-            .await??;
-        self.again
-            .set_terms(bound.max_deliver, bound.longest_wait, Instant::now());
-        let (inbox, answers) = (line.new_inbox(), line.new_inbox());
-        let mut reader = listen(&line, &inbox).await?;
-        let mut answered = listen(&line, &answers).await?;
-        seat.round_trip(wire).await?;
-        if self.suspicion.is_raised(Instant::now(), bound.ack_wait) {
-            let found = seat.attend(wire, unreadable::find(&api, &bound)).await?;
-            for message in found {
-                self.receive(message, &seat.metrics);
-            }
-            self.suspicion.settle();
-        }
-        let given_up = last_chance::subscribe(&line, &bound).await;
-        let mut given_up = given_up.map_err(|_gone| End::LOST)?;
-        self.hand.reconnected();
-        seat.here();
-        let ask = Fetcher::new(&api, &bound, inbox)?;
-        let mut pull = Pull::new(PullTerms::new(self.origin.batch), Instant::now());
-        let mut progress = interval(bound.ack_wait / 3);
-        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let desk = Desk {
-            line,
-            api,
-            bound,
-            answers,
-        };
-        let mut sought = Sought::new();
-        self.again.seek_anew(Instant::now());
-        self.earlier.begins();
-        self.look_back(&desk, &sought);
-        let mut stopped = pin!(stop.cancelled());
-        loop {
-            self.talk(&desk, &seat.metrics).await?;
-            self.seek(&desk, &sought);
-            // Before that an acknowledgement could cover the traces of what was given up.
-            while !self.earlier.runs()
-                && let Some(next) = pull.next_ask(self.room(), Instant::now())
-            {
-                self.again.asked();
-                let asked = ask.send(&desk.line, next).await;
-                asked.map_err(|_gone| End::LOST)?;
-            }
-            let due = [pull.watchdog(), self.hand.next_deadline()];
-            let due = due.into_iter().flatten().min();
-            tokio::select! {
-                () = &mut stopped => {
-                    return Err(self.drain(reader, answered, &desk, seat).await);
-                }
-                heard = wire.watch.next() => ask.hear(seat.judge(&desk.line, heard)?)?,
-                answer = answered.next() => {
-                    self.answered(&answer.ok_or(End::LOST)?, &seat.metrics);
-                    for answer in std::iter::from_fn(|| answered.try_next()).take(ROUND) {
-                        self.answered(&answer, &seat.metrics);
-                    }
-                }
-                done = self.inlet.next_many() => done.into_iter().for_each(|it| self.finished(it)),
-                message = reader.next() => {
-                    self.take(message.ok_or(End::LOST)?, &mut pull, &seat.metrics)?;
-                    for message in std::iter::from_fn(|| reader.try_next()).take(ROUND) {
-                        self.take(message, &mut pull, &seat.metrics)?;
-                    }
-                }
-                Some(advisory) = given_up.next() => {
-                    if let Some((seq, deliveries)) = last_chance::announced(&desk.bound, advisory) {
-                        self.again.announced(seq, deliveries, Instant::now());
-                    }
-                }
-                Some(found) = sought.next(), if !sought.is_empty() => {
-                    self.found(found, &desk.bound, &seat.metrics);
-                }
-                _ = progress.tick() => {
-                    self.say_that_it_goes_on(&desk.line, &seat.metrics).await?;
-                    self.look_back(&desk, &sought);
-                }
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.say_again();
-                    if pull.is_silent(Instant::now()) {
-                        return Err(End::new(Ended::Silent, "the consumer stopped responding"));
-                    }
-                }
-            }
-        }
-    }
-
-    fn room(&self) -> u32 {
-        self.hand.room(self.origin.in_flight)
-    }
-
-    fn take(
+    /// Records a delivery. Returns its address, and whether the message is new to this source.
+    fn receive(
         &mut self,
         message: Result<Incoming, Unreadable>,
-        pull: &mut Pull,
+        now: Instant,
         metrics: &BrokerMetrics,
-    ) -> Result<(), End> {
-        if let Ok(message) = &message
-            && let Some((code, text)) = &message.status
-        {
-            if *code == IDLE {
-                self.again.nothing_else(Instant::now());
-            }
-            return of_status(pull, message, *code, text);
-        }
-        pull.on_message(Instant::now());
-        self.receive(message, metrics);
-        Ok(())
-    }
-
-    /// Takes a delivery in hand and puts it in front of the route.
-    fn receive(&mut self, message: Result<Incoming, Unreadable>, metrics: &BrokerMetrics) {
-        let reply = message.as_ref().map_or_else(|it| &it.reply, |it| &it.reply);
-        let address = AckAddress::parse(reply.as_deref().unwrap_or_default());
-        let Ok(address) = address else {
+    ) -> Option<(AckAddress, bool)> {
+        let reply = message
+            .as_ref()
+            .map_or_else(|bad| &bad.reply, |message| &message.reply);
+        let Ok(address) = AckAddress::parse(reply.as_deref().unwrap_or_default()) else {
             metrics.no_ack_subject.add(1);
-            return;
+            return None;
         };
-        let (seq, now) = (address.stream_seq, Instant::now());
-        if address.delivered > 1 {
-            metrics.redelivered.add(1);
-            self.again.came(seq);
-        } else {
-            // What comes again goes before what is new.
-            self.again.nothing_else(now);
+        metrics.redelivered.add(u64::from(address.delivered > 1));
+        if self.pending.conflicts_with(&address) {
+            warn!(stream = address.stream(), "stream was recreated");
+            // The old messages are still delivered, but must not acknowledge the new ones.
+            self.offer_received();
+            self.source = self.source.fork();
+            self.pending = PendingAcks::default();
         }
-        let Some(address) = self.hand.renew(address, now) else {
-            // The route has it still, or we have said how it ended. It crosses once.
-            return;
-        };
-        let crossed = match &message {
-            Ok(message) => self.taker.envelope(message, Some(&address), metrics),
-            Err(unreadable) => {
-                debug!(reason = %unreadable.why, "message has invalid headers");
-                Err(DropCause::BadPayload)
+        let is_new = self.pending.insert(address.clone());
+        if is_new {
+            let mut converted = self.converter.delivery(message, &address, now, metrics);
+            converted.envelope.redeliverable = true;
+            if address.timestamp != 0 {
+                // The same for each delivery, so that a destination can discard a second copy.
+                converted.envelope.id =
+                    MessageId::from_parts(address.timestamp ^ self.id_salt, address.stream_seq);
             }
-        };
-        match crossed {
-            Ok(envelope) => self.push(envelope, seq),
-            Err(cause) => {
-                // Kept aside, where the route keeps what nobody takes.
-                let remains = self.taker.remains(&message, &address);
-                self.inlet.bury(&*self.fabric, remains, cause, seq);
-            }
+            self.received.push((address.stream_seq, converted));
         }
-        self.hand.take(address, false, now);
+        Some((address, is_new))
     }
 
-    fn push(&mut self, mut envelope: Envelope, seq: u64) {
-        envelope.source_repeats = true;
-        envelope.abandoned = Some(self.leaves.clone());
-        self.inlet.push(envelope, seq);
-    }
-
-    fn wanted(&self) -> Wanted {
-        Wanted {
-            ack_on: self.taker.route.ack_on,
-            lets_go: self.taker.route.delivery == DeliveryClass::AtMostOnce,
+    /// Offers the received messages to the route, in stream order.
+    fn offer_received(&mut self) {
+        self.received.sort_by_key(|(seq, _)| *seq);
+        for (seq, converted) in self.received.drain(..) {
+            converted.offer(&mut self.source, Some(seq));
         }
     }
 
-    /// Notes what became of a message.
-    fn finished(&mut self, (seq, result): Done<u64>) {
-        // One that was given back may have ended before.
-        let Some((delivered, is_last)) = self.hand.delivered(seq) else {
-            return;
-        };
-        let verdict = match &result {
-            // Not late, but let go of.
-            Ok(Outcome::Expired) if self.leaves.is_cancelled() => Some(farewell::BACK),
-            _ => settle::verdict(self.wanted(), delivered, &result),
-        };
-        let now = Instant::now();
-        match verdict {
-            Some(Ack::Later(_)) | None if is_last => {
-                debug!(
-                    seq,
-                    ?result,
-                    "message on its last delivery is not dead-lettered yet"
-                );
-                self.hand.forget(seq);
-                match result {
-                    // The route had stopped at it, and goes on.
-                    Err(error) if error.kind() == FabricErrorKind::Away => {
-                        self.again.resumed(seq, now);
-                    }
-                    _ => self.again.missed(seq, now),
-                }
-            }
-            Some(ack) => self.hand.tell(seq, ack),
-            None => {
-                debug!(
-                    seq,
-                    ?result,
-                    "waiting for the consumer to redeliver message"
-                );
-                self.hand.forget(seq);
-                self.again.expect(seq, delivered, Duration::ZERO, now);
+    fn take_acks(&mut self) {
+        for ack in self.acks.drain(..) {
+            match ack.action {
+                AckAction::Acknowledge => self.pending.acknowledge(ack.tag, AckKind::Ack),
+                AckAction::Reject => self.pending.acknowledge(ack.tag, AckKind::Term),
+                AckAction::Requeue => self.pending.mark_returned(ack.tag),
             }
         }
     }
 
-    /// Tells the consumer what there is to tell.
-    async fn talk(&mut self, desk: &Desk, metrics: &BrokerMetrics) -> Result<(), End> {
-        let line = &desk.line;
-        while let Some(Word { seq, to, ack }) = self.hand.next_word() {
-            let is_answered =
-                self.origin.ack_mode == AckMode::Double && matches!(ack, Ack::Done | Ack::Never);
-            let reply = is_answered.then(|| format!("{}.{seq}", desk.answers));
-            let said = line.say(&to, ack.to_payload(), reply).await;
-            said.map_err(|_gone| End::LOST)?;
-            match is_answered {
-                true => self
-                    .hand
-                    .awaits(seq, Instant::now() + line.answer_timeout()),
-                false => self.settled(seq, metrics),
-            }
-        }
-        Ok(())
+    /// Returns whether the held messages can go back to the consumer.
+    ///
+    /// Each return uses up a delivery. Under a `max_deliver`, only a first delivery is returned, so
+    /// that repeated outages or pauses cannot exhaust the limit.
+    fn may_return(&self, bound: &Bound) -> bool {
+        bound.max_deliver.is_none_or(|max| {
+            self.pending
+                .held()
+                .all(|message| message.delivered == 1 && max > 2)
+        })
     }
 
-    /// The server answers an acknowledgement.
-    fn answered(&mut self, answer: &Result<Incoming, Unreadable>, metrics: &BrokerMetrics) {
-        // Nobody is there who could know it: it is said again.
-        let Ok(answer) = answer.as_ref() else { return };
-        if answer.status.is_none()
-            && let Some(seq) = answer.subject.rsplit('.').next()
-            && let Ok(seq) = seq.parse()
-        {
-            self.settled(seq, metrics);
+    fn recall(&mut self) {
+        if !std::mem::replace(&mut self.recalled, true) {
+            self.source.recall();
         }
-    }
-
-    /// The consumer knows how a message ended.
-    fn settled(&mut self, seq: u64, metrics: &BrokerMetrics) {
-        let Some((ack, address)) = self.hand.end(seq) else {
-            return;
-        };
-        match ack {
-            Ack::Done => metrics.acked.add(1),
-            Ack::Never => metrics.terminated.add(1),
-            Ack::Later(after) => {
-                metrics.nacked.add(1);
-                let now = Instant::now();
-                return self.again.expect(seq, address.delivered, after, now);
-            }
-            Ack::Progress => {}
-        }
-        self.again.found(seq);
-    }
-
-    fn say_again(&mut self) {
-        let now = Instant::now();
-        for address in self.hand.overdue(now) {
-            let seq = address.stream_seq;
-            warn!(
-                seq,
-                "acknowledgement not confirmed, message may be redelivered"
-            );
-            self.again
-                .expect(seq, address.delivered, Duration::ZERO, now);
-        }
-    }
-
-    /// Says of everything in the route that it is worked on, and gives back what is held for too long. [nats 18.8]
-    async fn say_that_it_goes_on(
-        &mut self,
-        line: &Line,
-        metrics: &BrokerMetrics,
-    ) -> Result<(), End> {
-        let after = Ack::Later(Duration::from_secs(1));
-        let (at_it, too_long) = self.hand.still_at_it(self.origin.max_hold, Instant::now());
-        let mut words: Vec<(Subject, Ack)> =
-            at_it.into_iter().map(|to| (to, Ack::Progress)).collect();
-        for seq in too_long {
-            metrics.hold_expired.add(1);
-            if self.inlet.take_back(|waits| *waits == seq).is_some() {
-                self.hand.tell(seq, after);
-            } else if let Some(to) = self.hand.lend(seq) {
-                metrics.nacked.add(1);
-                words.push((to, after));
-            }
-        }
-        for (to, ack) in words {
-            let said = line.say(&to, ack.to_payload(), None).await;
-            said.map_err(|_gone| End::LOST)?;
-        }
-        Ok(())
     }
 }
 
-async fn listen(line: &Line, inbox: &str) -> Result<Reader, End> {
-    let subscribed = line.subscribe(&format!("{inbox}.*"), None).await;
-    subscribed.map_err(|_gone| End::LOST)
-}
+impl Role for Consumer {
+    type Connection = Wire;
 
-impl Role for Consume {
-    async fn serve(&mut self, wire: &mut Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        // The last connection may have been taken away from outside.
-        self.again.cut(Instant::now());
-        let end = match self.run(wire, seat, stop).await {
-            Ok(never) => match never {},
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
+        let end = match Session::open(self, &mut wire, seat).await {
+            Ok(session) => crate::bridge::ended(session.run(stop).await),
             Err(end) => end,
         };
         if end.ended == Ended::Lost {
             self.suspicion.lost(Instant::now());
         }
+        wire.line.flush().await;
         end
     }
 
     async fn idle(&mut self) -> Infallible {
-        self.again.cut(Instant::now());
         loop {
-            // Said on the next connection.
-            let done = self.inlet.next_many().await;
-            done.into_iter().for_each(|it| self.finished(it));
+            self.source.acks(&mut self.acks).await;
+            self.take_acks();
         }
+    }
+
+    fn set_state(&self, state: ConnectionState) {
+        self.source.set_state(state);
+    }
+}
+
+impl Drop for Consumer {
+    /// Withdraws the route's messages, which the server is going to redeliver.
+    fn drop(&mut self) {
+        self.source.reset();
     }
 }

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::consume::is_advisory;
-use crate::client::{Api, Bound, End, Heard, Incoming, Line, Notice, Unsent, may_not_read};
+use crate::client::{Api, Bound, End, Heard, Incoming, Line, Notice, Reader, Unsent, may_not_read};
 use crate::codec::Subject;
 use crate::metrics::Ended;
 use crate::state::{Ask, Pull, PullTerms, Verdict};
@@ -15,12 +15,19 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(api: &Api, bound: &Bound, inbox: String) -> Result<Self, End> {
+    pub(super) fn new(api: &Api, bound: &Bound) -> Result<Self, End> {
         let next = format!("CONSUMER.MSG.NEXT.{}.{}", bound.stream, bound.name);
         Ok(Self {
             next: api.subject(&next)?,
-            inbox,
+            inbox: String::new(),
         })
+    }
+
+    /// Subscribes to a new inbox, to which the following requests deliver.
+    pub(super) async fn subscribe(&mut self, line: &Line) -> Result<Reader, End> {
+        self.inbox = line.new_inbox();
+        let subscribed = line.subscribe(&format!("{}.*", self.inbox), None).await;
+        subscribed.map_err(|_gone| End::LOST)
     }
 
     pub(super) async fn send(&self, line: &Line, ask: Ask) -> Result<(), Unsent> {
@@ -37,25 +44,19 @@ impl Fetcher {
 
     /// Ends the connection over a refusal without which no consumer can be read, also when the server had allowed it before.
     /// [nats 13]
-    pub(super) fn hear(&self, heard: Option<Heard>) -> Result<(), End> {
+    pub(super) fn hear(&self, heard: Heard) -> Result<(), End> {
         let broken = |why| Err(End::broken(Ended::Unfit, why));
         match heard {
             // Without the advisories a message that was given up is missed later.
-            Some(Heard::Notice(Notice::MayNotSubscribe { subject, .. }))
-                if !is_advisory(&subject) =>
-            {
+            Heard::Notice(Notice::MayNotSubscribe { subject, .. }) if !is_advisory(&subject) => {
                 Err(may_not_read(&subject))
             }
-            Some(Heard::Notice(Notice::MayNotPublish(subject)))
-                if *subject == *self.next.as_str() =>
-            {
+            Heard::Notice(Notice::MayNotPublish(subject)) if *subject == *self.next.as_str() => {
                 broken(
                     "no permission to pull from the consumer; allow publishing to its CONSUMER.MSG.NEXT subject",
                 )
             }
-            Some(Heard::Notice(Notice::MayNotPublish(subject)))
-                if subject.starts_with("$JS.ACK.") =>
-            {
+            Heard::Notice(Notice::MayNotPublish(subject)) if subject.starts_with("$JS.ACK.") => {
                 broken("no permission to acknowledge messages; allow publishing to $JS.ACK.>")
             }
             _ => Ok(()),

@@ -9,11 +9,11 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::{DropCause, RouteId};
+use weida_bridge::{Ack, ConnectionState, SourceHandle};
 
+use super::convert::Converter;
 use super::fetcher::{Fetcher, of_status};
-use super::inlet::Inlet;
-use super::taker::Taker;
+use crate::bridge::ended;
 use crate::client::{Api, End, Incoming, Role, Seat, Unreadable, Wire, watch};
 use crate::codec::Subject;
 use crate::metrics::{BrokerMetrics, Ended};
@@ -29,8 +29,10 @@ pub(crate) struct Watch {
     prefix: Box<str>,
     keys: Subject,
     domain: Option<Box<str>>,
-    taker: Taker,
-    inlet: Inlet<()>,
+    converter: Converter,
+    source: SourceHandle,
+    /// Unused: the tags only bound the number of values in the route.
+    acks: Vec<Ack>,
     /// The newest revision that came.
     seen: Option<u64>,
 }
@@ -40,22 +42,19 @@ impl Watch {
         bucket: &str,
         keys: &Subject,
         domain: Option<Box<str>>,
-        taker: Taker,
-        inlet: Inlet<()>,
+        converter: Converter,
+        source: SourceHandle,
     ) -> Self {
         Self {
             stream: format!("KV_{bucket}").into(),
             prefix: format!("$KV.{bucket}.").into(),
             keys: keys.clone(),
             domain,
-            taker,
-            inlet,
+            converter,
+            source,
+            acks: Vec::new(),
             seen: None,
         }
-    }
-
-    pub(in crate::bridge) const fn route(&self) -> &RouteId {
-        &self.taker.route.id
     }
 
     async fn run(
@@ -66,10 +65,9 @@ impl Watch {
     ) -> Result<Infallible, End> {
         let line = wire.line.clone();
         let api = Api::new(line.clone(), self.domain.as_deref());
-        let inbox = line.new_inbox();
-        let subscribed = line.subscribe(&format!("{inbox}.*"), None).await;
-        let mut reader = subscribed.map_err(|_gone| End::LOST)?;
-        seat.round_trip(wire).await?;
+        if !wire.facts.inbox {
+            return Err(End::NO_INBOX);
+        }
         let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
         let filter = filter
             .map_err(|_| End::broken(Ended::Unfit, "the watch pattern is not a valid subject"))?;
@@ -78,24 +76,23 @@ impl Watch {
             .await?;
         let made = watch(&api, &self.stream, &filter, after);
         let bound = seat.attend(wire, made).await??;
-        let ask = Fetcher::new(&api, &bound, inbox)?;
+        let mut ask = Fetcher::new(&api, &bound)?;
+        let mut reader = ask.subscribe(&line).await?;
+        seat.round_trip(wire).await?;
         let mut pull = Pull::new(PullTerms::new(IN_HAND), Instant::now());
         let mut expected = 1;
-        seat.here();
+        self.source.set_state(ConnectionState::Connected);
         loop {
-            let waiting = u32::try_from(self.inlet.unfinished()).unwrap_or(u32::MAX);
+            let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
             let room = IN_HAND.saturating_sub(waiting);
             while let Some(next) = pull.next_ask(room, Instant::now()) {
                 ask.send(&line, next).await.map_err(|_gone| End::LOST)?;
             }
             let silent_at = pull.watchdog();
             tokio::select! {
-                () = stop.cancelled() => {
-                    self.inlet.abandon();
-                    return Err(End::SHUTDOWN);
-                }
+                () = stop.cancelled() => return Err(End::SHUTDOWN),
                 heard = wire.watch.next() => ask.hear(seat.judge(&line, heard)?)?,
-                _counted_by_the_route = self.inlet.next_many() => {}
+                () = self.source.acks(&mut self.acks) => self.acks.clear(),
                 message = reader.next() => {
                     let message = message.ok_or(End::LOST)?;
                     if let Ok(message) = &message
@@ -118,20 +115,15 @@ impl Watch {
 
     fn take(
         &mut self,
-        message: Result<Incoming, Unreadable>,
+        mut message: Result<Incoming, Unreadable>,
         expected: &mut u64,
         metrics: &BrokerMetrics,
     ) -> Result<(), End> {
-        let mut message = match message {
-            Ok(message) => message,
-            Err(unreadable) => {
-                *expected += 1;
-                self.inlet
-                    .lose(unreadable.payload.len(), DropCause::BadPayload);
-                return Ok(());
-            }
+        let (subject, reply) = match &mut message {
+            Ok(message) => (&mut message.subject, &message.reply),
+            Err(message) => (&mut message.subject, &message.reply),
         };
-        let address = AckAddress::parse(message.reply.as_deref().unwrap_or_default());
+        let address = AckAddress::parse(reply.as_deref().unwrap_or_default());
         let Ok(address) = address else {
             metrics.no_ack_subject.add(1);
             return Ok(());
@@ -148,21 +140,19 @@ impl Watch {
             ));
         }
         *expected += 1;
-        if let Some(key) = message.subject.strip_prefix(&*self.prefix) {
-            message.subject = key.into();
+        if let Some(key) = subject.strip_prefix(&*self.prefix) {
+            *subject = key.into();
         }
-        let bytes = message.payload.len();
-        match self.taker.envelope(&message, Some(&address), metrics) {
-            Ok(mut envelope) => {
-                if let Some(op) = message.headers.get("KV-Operation") {
-                    envelope.meta.retain(|name, _| name != "KV-Operation");
-                    let _: Result<(), _> = envelope.meta.push("nats.kv-op", op); // it only informs
-                }
-                envelope.at_most_once = true;
-                self.inlet.push(envelope, ());
-            }
-            Err(cause) => self.inlet.lose(bytes, cause),
+        let mut converted = self
+            .converter
+            .delivery(message, &address, Instant::now(), metrics);
+        let envelope = &mut converted.envelope;
+        if let Some(op) = envelope.meta.get("KV-Operation").map(str::to_owned) {
+            envelope.meta.retain(|name, _| name != "KV-Operation");
+            let _: Result<(), _> = envelope.meta.push("nats.kv-op", op); // it only informs
         }
+        envelope.at_most_once = true;
+        converted.offer(&mut self.source, Some(address.stream_seq));
         self.seen = Some(address.stream_seq);
         Ok(())
     }
@@ -179,16 +169,20 @@ async fn position(api: &Api, stream: &str, seen: Option<u64>) -> Option<u64> {
 }
 
 impl Role for Watch {
-    async fn serve(&mut self, wire: &mut Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        match self.run(wire, seat, stop).await {
-            Ok(never) => match never {},
-            Err(end) => end,
-        }
+    type Connection = Wire;
+
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
+        ended(self.run(&mut wire, seat, stop).await)
     }
 
     async fn idle(&mut self) -> Infallible {
         loop {
-            let _counted_by_the_route = self.inlet.next_many().await;
+            self.source.acks(&mut self.acks).await;
+            self.acks.clear();
         }
+    }
+
+    fn set_state(&self, state: ConnectionState) {
+        self.source.set_state(state);
     }
 }

@@ -1,21 +1,15 @@
-use weida_bridge::{RetainPolicy, RouteId, Template, WEIDA};
+use weida_bridge::{Pattern, RouteId, Template, WEIDA};
 
 use super::*;
 use crate::client::config::{Answers, Secret, StreamTarget};
 
 fn route(pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> Route {
     Route {
-        id: RouteId::new("r"),
-        direction: pattern.direction(),
-        pattern,
+        is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
         delivery,
         ack_on,
-        topic: Template::identity(&WEIDA),
-        labels: false,
-        retain: RetainPolicy::AsPublished,
-        max_message_bytes: 1 << 20,
         timeout: Some(Duration::from_secs(2)),
-        loss: Vec::new(),
+        ..Route::new(RouteId::new("r"), Template::identity(&WEIDA))
     }
 }
 
@@ -44,7 +38,6 @@ fn source(route: Route, from: Origin) -> Option<String> {
         route,
         broker: "n".into(),
         from,
-        drop_meta: Default::default(),
     };
     refusal(broker(), vec![source], Vec::new())
 }

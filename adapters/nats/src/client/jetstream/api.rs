@@ -16,10 +16,14 @@ pub(crate) mod code {
     pub(crate) const NO_STREAM: u64 = 10059;
     /// No such message.
     pub(crate) const NO_MESSAGE: u64 = 10037;
-    /// The message belongs to another stream than was expected.
-    pub(crate) const OTHER_STREAM: u64 = 10060;
-    /// Somebody wrote the key in between.
-    pub(crate) const OTHER_REVISION: u64 = 10071;
+    /// The account has used up its storage.
+    pub(crate) const ACCOUNT_FULL: u64 = 10002;
+    /// The stream is sealed.
+    pub(crate) const SEALED: u64 = 10109;
+    /// The stream does not permit the message's `Nats-Rollup` header.
+    pub(crate) const ROLLUP_FAILED: u64 = 10111;
+    /// The headers are larger than a stream stores.
+    pub(crate) const HEADERS_TOO_LARGE: u64 = 10097;
     /// Larger than the stream takes.
     pub(crate) const MESSAGE_TOO_LARGE: u64 = 10054;
 }
@@ -82,12 +86,17 @@ impl From<ApiError> for End {
     }
 }
 
+/// Returns the subject prefix of the JetStream API in `domain`.
+pub(crate) fn api_prefix(domain: Option<&str>) -> Box<str> {
+    match domain {
+        Some(domain) => format!("$JS.{domain}.API").into(),
+        None => "$JS.API".into(),
+    }
+}
+
 impl Api {
     pub(crate) fn new(line: Line, domain: Option<&str>) -> Self {
-        let prefix = match domain {
-            Some(domain) => format!("$JS.{domain}.API").into(),
-            None => "$JS.API".into(),
-        };
+        let prefix = api_prefix(domain);
         Self { line, prefix }
     }
 
@@ -107,7 +116,7 @@ impl Api {
 }
 
 /// The answer, or the error in it.
-fn read_answer(payload: &[u8]) -> Result<Value, ApiError> {
+pub(crate) fn read_answer(payload: &[u8]) -> Result<Value, ApiError> {
     let answer: Value = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
     match answer.get("error") {
         None => Ok(answer),

@@ -8,12 +8,13 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 use tracing::{info, warn};
 
-use super::api::{Api, code};
+use super::api::{Api, ApiError, code};
 use crate::client::config::{Provision, Start, StreamOrigin};
 use crate::client::end::End;
 use crate::client::wire::Facts;
 use crate::codec::Subject;
 use crate::metrics::Ended;
+use crate::state::ConsumerState;
 
 /// A consumer that is as the route asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +27,31 @@ pub(crate) struct Bound {
     pub(crate) longest_wait: Duration,
     /// How often it sends a message; none: for ever.
     pub(crate) max_deliver: Option<u64>,
+}
+
+impl Bound {
+    /// Builds the acknowledgement subject of a message that was not delivered to this client. The
+    /// server finds the message by `seq` and only checks that `consumer_seq` is in range.
+    pub(crate) fn ack_subject(&self, delivered: u64, seq: u64, consumer_seq: u64) -> String {
+        let Self { stream, name, .. } = self;
+        format!("$JS.ACK.{stream}.{name}.{delivered}.{seq}.{consumer_seq}.0.0")
+    }
+}
+
+/// Fetches the position and counters of a consumer.
+pub(crate) async fn consumer_state(api: &Api, bound: &Bound) -> Result<ConsumerState, ApiError> {
+    let Bound { stream, name, .. } = bound;
+    let what = format!("CONSUMER.INFO.{stream}.{name}");
+    let info = api.ask(&what, &json!({})).await?;
+    let number = |path| info.pointer(path).and_then(Value::as_u64).unwrap_or(0);
+    Ok(ConsumerState {
+        ack_floor: number("/ack_floor/stream_seq"),
+        last_stream_seq: number("/delivered/stream_seq"),
+        last_consumer_seq: number("/delivered/consumer_seq"),
+        ack_pending: number("/num_ack_pending"),
+        redelivered: number("/num_redelivered"),
+        waiting_pulls: number("/num_waiting"),
+    })
 }
 
 /// Finds the consumer of a route, or makes it where the route says so.

@@ -10,6 +10,6 @@ mod api;
 mod consumer;
 mod values;
 
-pub(crate) use api::{Api, ApiError, code, read_ack};
-pub(crate) use consumer::{Bound, bind, watch};
+pub(crate) use api::{Api, ApiError, api_prefix, code, read_ack, read_answer};
+pub(crate) use consumer::{Bound, bind, consumer_state, watch};
 pub(crate) use values::{Value, last_value, message, message_from};

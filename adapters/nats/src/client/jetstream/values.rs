@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::{Value as Json, json};
 
 use super::api::{Api, ApiError, code};
+use crate::client::wire::{Incoming, Unreadable};
 use crate::codec::{BadHeaders, HeaderBlock, Headers, Subject};
 
 /// A message as its stream keeps it.
@@ -21,6 +22,28 @@ pub(crate) struct Value {
     /// Whether a connection can bear it: the library ends one over a header that is no text.
     pub(crate) readable: bool,
     pub(crate) payload: Bytes,
+}
+
+impl Value {
+    /// Converts the message into a delivery that is acknowledged at `reply`.
+    pub(crate) fn into_delivery(self, reply: String) -> Result<Incoming, Unreadable> {
+        let (subject, reply, payload) = ((&*self.subject).into(), Some(reply.into()), self.payload);
+        match self.headers {
+            Ok(headers) => Ok(Incoming {
+                subject,
+                reply,
+                headers,
+                status: None,
+                payload,
+            }),
+            Err(why) => Err(Unreadable {
+                subject,
+                reply,
+                payload,
+                why,
+            }),
+        }
+    }
 }
 
 /// The last message of a subject; none when there is none.

@@ -1,11 +1,11 @@
 //! The writing half of a connection: messages, requests, subscriptions, round trips.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::client::{PublishErrorKind, RequestErrorKind};
-use async_nats::{Client, Request, Statistics};
+use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use tokio::sync::Notify;
@@ -33,9 +33,6 @@ struct Inner {
     answer_timeout: Duration,
     /// Requests without an answer: the library remembers each for as long as the connection lives.
     unanswered: AtomicUsize,
-    statistics: Arc<Statistics>,
-    /// Messages to ourselves that no [`Reader`] sees.
-    aside: AtomicU64,
 }
 
 /// A message on its way to the server.
@@ -74,14 +71,12 @@ pub(crate) enum Unsent {
 impl Line {
     pub(super) fn new(client: Client, echo: &str, broker: &Broker) -> Self {
         Self(Arc::new(Inner {
-            statistics: client.statistics(),
             client,
             echo: echo.into(),
             inboxes: format!("{}.", broker.inbox_prefix).into(),
             denials: Denials::default(),
             answer_timeout: broker.answer_timeout,
             unanswered: AtomicUsize::new(0),
-            aside: AtomicU64::new(0),
         }))
     }
 
@@ -104,24 +99,9 @@ impl Line {
         self.0.client.new_inbox()
     }
 
-    /// Messages that came for subscriptions: everything that the connection read.
-    pub(super) fn arrived(&self) -> u64 {
-        let arrived = self.0.statistics.in_messages.load(Ordering::Relaxed);
-        arrived.saturating_sub(self.0.aside.load(Ordering::Relaxed))
-    }
-
-    /// Messages that `reader` has not read, on a connection with no other one: those that wait for it, and those that found no room
-    /// to wait. `echoes` are what its [`Watch`](super::Watch) read.
-    pub(crate) fn unread(&self, reader: &Reader, echoes: u64) -> u64 {
-        self.arrived().saturating_sub(reader.read() + echoes)
-    }
-
-    /// Asks for a round trip; [`Heard::Echo`](super::Heard::Echo) with this number is its end.
-    pub(crate) async fn ask_echo(&self, number: u64) -> Result<(), Unsent> {
-        let inner = &*self.0;
-        let asked = inner
-            .client
-            .publish(inner.echo.clone(), number.to_string().into());
+    /// Asks for a round trip; [`Heard::Echo`](super::Heard::Echo) is its end.
+    pub(crate) async fn ask_echo(&self) -> Result<(), Unsent> {
+        let asked = self.0.client.publish(self.0.echo.clone(), Bytes::new());
         asked.await.map_err(unsent)
     }
 
@@ -133,7 +113,6 @@ impl Line {
             let Ok(mut reader) = client.subscribe(inbox.clone()).await else {
                 return false;
             };
-            self.0.aside.fetch_add(1, Ordering::Relaxed);
             client.publish(inbox, Bytes::new()).await.is_ok() && reader.next().await.is_some()
         };
         timeout(within, there_and_back).await.unwrap_or(false)

@@ -19,10 +19,6 @@ pub(crate) use async_nats::Subject as Name;
 
 /// Payloads below this are copied out of the read buffer, so that a small message that waits does not keep 64 KiB alive.
 const DETACH_BELOW: usize = 16 << 10;
-/// The last messages of a subscription: so many come at least, and none behind them is written.
-const LAST_ONES: u64 = 256;
-/// Of what comes during a round trip, so many times as much may be on its way when the server hears that we leave.
-const RUSH: u64 = 4;
 /// A round trip that takes longer is not waited for by whoever leaves.
 const LONGEST_TRIP: Duration = Duration::from_millis(250);
 /// Behind it nothing has come for so long: what comes later was not on its way.
@@ -31,46 +27,29 @@ const STILL: Duration = Duration::from_millis(50);
 /// One subscription.
 pub(crate) struct Reader {
     messages: Subscriber,
-    read: u64,
     parting: Parting,
 }
 
-/// How far a reader has left.
+/// The progress of unsubscribing.
 enum Parting {
-    /// It stays.
     No,
-    /// Finds out how much comes during a round trip.
-    Measures {
+    /// Messages may be in transit. `received` is set if one arrived since `quiet` started.
+    Waiting {
         line: Line,
-        before: u64,
-        trip: BoxFuture<'static, bool>,
+        received: bool,
+        quiet: BoxFuture<'static, ()>,
     },
-    /// Knows which message is to be the last one.
-    Counts { line: Line, last: u64 },
-    /// Something may be on its way. `heard`: a message came since this wait began.
-    Waits {
-        line: Line,
-        heard: bool,
-        still: BoxFuture<'static, ()>,
-    },
-    /// Nothing was, a moment ago.
-    Still,
-    /// The server is told.
-    Gone,
+    /// Nothing is in transit, so the subscription can be removed.
+    Quiet,
+    Done,
 }
 
 impl Reader {
     pub(super) fn new(messages: Subscriber) -> Self {
         Self {
             messages,
-            read: 0,
             parting: Parting::No,
         }
-    }
-
-    /// How many messages were read here.
-    pub(super) fn read(&self) -> u64 {
-        self.read
     }
 
     /// The next message; `None` when the connection, or the subscription, is over.
@@ -78,63 +57,35 @@ impl Reader {
     /// Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Result<Incoming, Unreadable>> {
         loop {
-            let message = match &mut self.parting {
-                Parting::No | Parting::Gone => self.messages.next().await,
-                Parting::Measures { line, before, trip } => {
-                    let next = tokio::select! {
-                        biased;
-                        _answered = &mut *trip => None,
-                        message = self.messages.next() => Some(message),
-                    };
-                    let Some(message) = next else {
-                        let arrived = line.arrived();
-                        let rush = arrived.saturating_sub(*before).saturating_mul(RUSH);
-                        let last = arrived.saturating_add(rush).saturating_add(LAST_ONES);
-                        let line = line.clone();
-                        self.parting = Parting::Counts { line, last };
-                        continue;
-                    };
-                    message
+            match &mut self.parting {
+                Parting::No | Parting::Done => {
+                    return self.messages.next().await.map(Incoming::new);
                 }
-                Parting::Counts { line, last } => {
-                    if self.messages.unsubscribe_after(*last).await.is_err() {
+                Parting::Waiting {
+                    line,
+                    received,
+                    quiet,
+                } => {
+                    tokio::select! {
+                        biased;
+                        message = self.messages.next() => {
+                            *received = true;
+                            return message.map(Incoming::new);
+                        }
+                        () = &mut *quiet => {}
+                    }
+                    match std::mem::take(received) {
+                        true => *quiet = wait(line),
+                        false => self.parting = Parting::Quiet,
+                    }
+                }
+                Parting::Quiet => {
+                    if self.messages.drain().await.is_err() {
                         debug!("failed to unsubscribe: connection closed");
                     }
-                    self.parting = Parting::Waits {
-                        line: line.clone(),
-                        heard: false,
-                        still: wait(line),
-                    };
-                    continue;
+                    self.parting = Parting::Done;
                 }
-                Parting::Waits { line, heard, still } => {
-                    let next = tokio::select! {
-                        biased;
-                        message = self.messages.next() => Some(message),
-                        () = &mut *still => None,
-                    };
-                    match next {
-                        Some(message) => {
-                            *heard = true;
-                            message
-                        }
-                        None if std::mem::take(heard) => {
-                            *still = wait(line);
-                            continue;
-                        }
-                        None => {
-                            self.parting = Parting::Still;
-                            continue;
-                        }
-                    }
-                }
-                Parting::Still => {
-                    self.leave().await;
-                    continue;
-                }
-            };
-            self.read += u64::from(message.is_some());
-            return message.map(Incoming::new);
+            }
         }
     }
 
@@ -142,32 +93,19 @@ impl Reader {
     pub(crate) fn try_next(&mut self) -> Option<Result<Incoming, Unreadable>> {
         let next = unconstrained(self.messages.next()).now_or_never();
         let message = next.flatten()?;
-        self.read += 1;
-        if let Parting::Waits { heard, .. } = &mut self.parting {
-            *heard = true;
+        if let Parting::Waiting { received, .. } = &mut self.parting {
+            *received = true;
         }
         Some(Incoming::new(message))
     }
 
-    /// Unsubscribes at once. The library forgets the subscription before the server has heard of it, so what is on its way is lost.
-    pub(crate) async fn leave(&mut self) {
-        if self.messages.drain().await.is_err() {
-            debug!("failed to unsubscribe: connection closed");
-        }
-        self.parting = Parting::Gone;
-    }
-
-    /// Leaves when nothing is on its way any more, and ends then. Where messages come one after the other that is behind the last of
-    /// so many, which the server and we count alike; else when a round trip has brought none.
+    /// Unsubscribes once a round trip has brought no message; [`next`](Self::next) then returns
+    /// `None`. async-nats would discard the messages in transit if it unsubscribed at once.
     pub(crate) fn part(&mut self, line: &Line) {
-        if !matches!(self.parting, Parting::No) {
-            return;
-        }
-        let there_and_back = line.clone();
-        self.parting = Parting::Measures {
+        self.parting = Parting::Waiting {
             line: line.clone(),
-            before: line.arrived(),
-            trip: Box::pin(async move { there_and_back.round_trip(LONGEST_TRIP).await }),
+            received: false,
+            quiet: wait(line),
         };
     }
 }

@@ -21,7 +21,6 @@ const OTHERS: &[&str] = &[
     "connection_name",
     "frame_max",
     "channel_max",
-    "consumer_timeout",
     "set_user_id",
     "allow_cc",
 ];
@@ -111,6 +110,7 @@ pub(in super::super) fn broker(
             .text("container_id")
             .map_or(context.gateway, |it| it.text)
             .into(),
+        container_id_is_default: !own.has("container_id"),
         idle_timeout: own.duration("idle_timeout").unwrap_or(usual.idle_timeout),
         max_frame_bytes: frame.and_then(Result::ok).unwrap_or(usual.max_frame_bytes),
         attach_timeout: own

@@ -1,7 +1,4 @@
-//! Routes between two foreign ends: no weida peer is involved. `[gateway.md 1] [reconciled 4]`
-//!
-//! Each adapter sees the half that it would see if a weida path stood between them, so an end only says which side of weida it would
-//! meet there. See `docs/decisions/0033`.
+//! Routes between two foreign ends: no weida peer is involved.
 
 use weida_bridge::Pattern;
 
@@ -60,7 +57,7 @@ pub(super) fn ends(
         true => Pattern::Request,
         false => Pattern::Push,
     };
-    let onward = match exchange {
+    let sink_pattern = match exchange {
         true => Pattern::Reply,
         false => Pattern::Pull,
     };
@@ -73,7 +70,7 @@ pub(super) fn ends(
     }
     Some(Ends {
         pattern: source.joins().unwrap_or(pattern),
-        onward: Some(sink.joins().unwrap_or(onward)),
+        sink_pattern: sink.joins().unwrap_or(sink_pattern),
         from: End::Foreign(source),
         to: End::Foreign(sink),
     })
@@ -118,20 +115,4 @@ pub(super) fn end(
     }
     let end = socket::socket(view, Some(joins), listen, brokers, report);
     end.map(ForeignEnd::Zmq)
-}
-
-/// Why at-least-once can't be kept between these ends.
-pub(super) fn unkept(
-    from: &ForeignEnd,
-    to: &ForeignEnd,
-    is_exchange: bool,
-    idempotent: bool,
-) -> Option<&'static str> {
-    match from.forgets().or_else(|| to.loses()) {
-        Some(why) => Some(why),
-        None if is_exchange && !idempotent => {
-            Some("a request that is tried again may be done twice")
-        }
-        None => None,
-    }
 }

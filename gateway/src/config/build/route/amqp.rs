@@ -1,7 +1,6 @@
 //! The AMQP end of a route: a queue or an exchange of a 0-9-1 broker, an address of a 1.0 listener or at a 1.0 broker. `[amqp 3, 4, 12, 18]`
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use weida_amqp::amqp10::client::SUBJECT;
 use weida_amqp::amqp091::{Binding, Bound, Declared, Exchange, Queue, QueueKind, Table};
@@ -10,8 +9,8 @@ use weida_bridge::Pattern;
 use super::super::super::report::Report;
 use super::super::super::tree::Value;
 use super::super::super::valid::{
-    AddressEnd, AmqpBroker, AmqpListen, Broker, ExchangeEnd, ForeignEnd, ListenKind, NodeEnd,
-    NodeReply, QueueEnd, ReplyVia, StreamOffset, Topology,
+    AddressEnd, AmqpListen, Broker, ExchangeEnd, ForeignEnd, ListenKind, NodeEnd, NodeReply,
+    QueueEnd, ReplyVia, StreamOffset, Topology,
 };
 use super::super::broker::named;
 use super::super::listen::Built;
@@ -24,7 +23,6 @@ const OF_BROKER: &[&str] = &[
     "declare",
     "bind",
     "prefetch",
-    "max_hold",
     "stream_offset",
     "exchange",
     "routing_key",
@@ -38,14 +36,7 @@ const OF_LISTENER: &[&str] = &["address", "credit", "body", "settle", "stream_ab
 /// Keys that only an end at a 1.0 broker has.
 const OF_NODE: &[&str] = &["durable", "settled"];
 /// What such an end has in common with the others.
-const ALSO_OF_NODE: &[&str] = &[
-    "address",
-    "credit",
-    "body",
-    "settle",
-    "max_hold",
-    "sink_durability",
-];
+const ALSO_OF_NODE: &[&str] = &["address", "credit", "body", "settle", "sink_durability"];
 /// Keys of MQTT ends that would say something else here.
 const OF_MQTT: &[&str] = &["filter", "qos", "shared", "retain"];
 
@@ -53,7 +44,7 @@ const OF_MQTT: &[&str] = &["filter", "qos", "shared", "retain"];
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Speaks<'a> {
     /// 0-9-1, to a broker.
-    Broker(&'a AmqpBroker),
+    Broker,
     /// 1.0, to the clients of a listener.
     Listener(&'a AmqpListen),
     /// 1.0, to a broker.
@@ -67,8 +58,8 @@ pub(super) fn speaks<'a>(
     brokers: &'a [Broker],
 ) -> Option<Speaks<'a>> {
     let broker = view.text("broker").and_then(|it| named(brokers, it.text));
-    if let Some(client) = broker.and_then(Broker::amqp091) {
-        return Some(Speaks::Broker(client));
+    if broker.is_some_and(|it| it.amqp091().is_some()) {
+        return Some(Speaks::Broker);
     }
     if broker.is_some_and(|it| it.amqp10().is_some()) {
         return Some(Speaks::Node);
@@ -89,7 +80,7 @@ pub(super) fn strange(
     report: &mut Report,
 ) {
     let (to_broker, to_clients, to_node) = (
-        matches!(speaks, Some(Speaks::Broker(_))),
+        matches!(speaks, Some(Speaks::Broker)),
         matches!(speaks, Some(Speaks::Listener(_))),
         matches!(speaks, Some(Speaks::Node)),
     );
@@ -148,8 +139,8 @@ pub(super) fn end(
         report.error("E031", reply.at, &view.key_path(key), message, help);
     }
     match (speaks, is_source) {
-        (Speaks::Broker(client), true) => queue(view, client, report).map(ForeignEnd::Queue),
-        (Speaks::Broker(_), false) => exchange(view, report).map(ForeignEnd::Exchange),
+        (Speaks::Broker, true) => queue(view, report).map(ForeignEnd::Queue),
+        (Speaks::Broker, false) => exchange(view, report).map(ForeignEnd::Exchange),
         (Speaks::Listener(listen), _) => {
             address(view, listen, is_source, weida, report).map(ForeignEnd::Address)
         }
@@ -238,9 +229,6 @@ fn node(view: &View<'_>, is_source: bool, report: &mut Report) -> Option<NodeEnd
         address: address.text.into(),
         credit: view.int("credit").unwrap_or(128),
         settles_second: view.text("settle").is_some_and(|it| it.text == "second"),
-        max_hold: view
-            .duration("max_hold")
-            .unwrap_or(Duration::from_secs(600)),
         text_body: view.text("body").is_some_and(|it| it.text == "text"),
         durable,
         settled,
@@ -252,7 +240,7 @@ fn node(view: &View<'_>, is_source: bool, report: &mut Report) -> Option<NodeEnd
     })
 }
 
-fn queue(view: &View<'_>, client: &AmqpBroker, report: &mut Report) -> Option<QueueEnd> {
+fn queue(view: &View<'_>, report: &mut Report) -> Option<QueueEnd> {
     let what = "the queue that is read: `queue = \"orders\"`";
     let queue = view.need("queue", what, report)?;
     short(view, "queue", report);
@@ -281,22 +269,12 @@ fn queue(view: &View<'_>, client: &AmqpBroker, report: &mut Report) -> Option<Qu
         }
         _ => None,
     });
-    let max_hold = view
-        .duration("max_hold")
-        .unwrap_or(Duration::from_secs(600));
-    if max_hold >= client.client.consumer_timeout {
-        let message = "the broker closes the channel before `max_hold` is over";
-        let help = "`max_hold` is below `amqp.consumer_timeout` of the broker";
-        let path = view.key_path("max_hold");
-        report.error("E041", view.at("max_hold"), &path, message, help);
-    }
     Some(QueueEnd {
         broker: Arc::from(view.text("broker")?.text),
         queue: queue.text.into(),
         topology: Arc::new(topology(view, declared)),
         filter,
         prefetch: view.int("prefetch").unwrap_or(128),
-        max_hold,
         stream_offset: stream_offset(view, report),
     })
 }

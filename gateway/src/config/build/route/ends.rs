@@ -23,18 +23,13 @@ use super::{across, amqp, letters, nats, socket};
 pub(super) struct Ends {
     /// The side of weida that the route has, or that the adapter of its source meets.
     pub(super) pattern: Pattern,
-    /// The side of weida that the adapter of the destination meets on a route with two foreign ends.
-    pub(super) onward: Option<Pattern>,
+    /// The weida pattern that corresponds to the destination; `pattern` if one end is weida.
+    pub(super) sink_pattern: Pattern,
     pub(super) from: End,
     pub(super) to: End,
 }
 
 impl Ends {
-    /// Whether an adapter brings the messages.
-    pub(super) const fn ingress(&self) -> bool {
-        self.from.foreign().is_some()
-    }
-
     /// Both ends, when neither of them is weida.
     pub(super) const fn across(&self) -> Option<(&ForeignEnd, &ForeignEnd)> {
         match (&self.from, &self.to) {
@@ -43,19 +38,45 @@ impl Ends {
         }
     }
 
-    /// The foreign end that says what can be known of a message: the destination where it is foreign.
-    pub(super) const fn telling(&self) -> Option<&ForeignEnd> {
-        match (&self.from, &self.to) {
-            (_, End::Foreign(end)) | (End::Foreign(end), _) => Some(end),
-            (End::Weida(_), End::Weida(_)) => None,
+    /// Returns whether the route carries requests and their replies.
+    pub(super) const fn is_request(&self) -> bool {
+        matches!(self.pattern, Pattern::Request | Pattern::Reply)
+    }
+
+    /// Returns why the source does not wait for acknowledgements, or `None` if it does.
+    pub(super) const fn source_forgets(&self) -> Option<&'static str> {
+        match (&self.from, self.pattern) {
+            (End::Foreign(end), _) => end.forgets(),
+            (End::Weida(_), Pattern::Subscribe) => {
+                Some("a weida publisher does not wait for acknowledgements")
+            }
+            (End::Weida(_), _) => None,
         }
     }
 
-    /// The side of weida at the destination.
-    pub(super) const fn outward(&self) -> Pattern {
-        match self.onward {
-            Some(pattern) => pattern,
-            None => self.pattern,
+    /// Returns why the destination does not confirm delivery, or `None` if it does.
+    pub(super) const fn sink_loses(&self) -> Option<&'static str> {
+        match (&self.to, self.pattern) {
+            (End::Foreign(end), _) => end.loses(),
+            (End::Weida(_), Pattern::Publish) => Some("weida subscribers do not acknowledge"),
+            (End::Weida(_), _) => None,
+        }
+    }
+
+    /// Returns whether the source holds a message until a consumer has taken it.
+    pub(super) const fn source_is_queue(&self) -> bool {
+        match &self.from {
+            End::Weida(_) => matches!(self.pattern, Pattern::Pull),
+            End::Foreign(ForeignEnd::Mqtt(_) | ForeignEnd::Broker(_)) => false,
+            End::Foreign(ForeignEnd::Zmq(end)) => !end.pattern.has_topics(),
+            End::Foreign(ForeignEnd::Nats(end)) => end.forgets().is_none(),
+            End::Foreign(
+                ForeignEnd::Letters(_)
+                | ForeignEnd::Queue(_)
+                | ForeignEnd::Exchange(_)
+                | ForeignEnd::Address(_)
+                | ForeignEnd::Node(_),
+            ) => true,
         }
     }
 
@@ -71,7 +92,7 @@ impl Ends {
     }
 
     /// The filter whose wildcards a template reads, in its space.
-    fn source_filter(&self) -> (&'static Space, &str) {
+    pub(super) fn source_filter(&self) -> (&'static Space, &str) {
         match &self.from {
             End::Foreign(end) => (end.space(), end.filter().unwrap_or_default()),
             End::Weida(WeidaEnd::Dial { filter, .. }) => (&WEIDA, filter.as_str()),
@@ -134,8 +155,8 @@ pub(super) fn ends(
         };
         let is_nats = broker.is_some_and(is_nats);
         let speaks = amqp::speaks(end, listen, brokers);
-        // Both have queues, and hold what comes from them.
-        let shared = |key: &str| matches!(key, "queue" | "max_hold");
+        // Both have queues.
+        let shared = |key: &str| key == "queue";
         let known = |key: &str| is_nats || speaks.is_some() && shared(key);
         let strange = nats::keys().filter(|key| end.has(key) && !known(key));
         for key in strange {
@@ -167,7 +188,7 @@ pub(super) fn ends(
         };
         Ends {
             pattern,
-            onward: None,
+            sink_pattern: pattern,
             from,
             to,
         }

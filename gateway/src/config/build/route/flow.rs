@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, Pattern, Template, WEIDA};
+use weida_bridge::{Template, WEIDA};
 
 use super::super::super::report::Report;
-use super::super::super::valid::{Breaker, Dedup, Flow, Ordering, RouteConfig, RouteRate};
+use super::super::super::valid::{Breaker, Dedup, Flow, Ordering, RouteRate};
 use super::super::listen::Built;
 use super::super::view::View;
 use super::ends::{self, Ends};
@@ -25,7 +25,6 @@ pub(super) fn flow(
     Flow {
         key: key(view, (ordering, tenant), ends, listen, report),
         ordering,
-        topic: None,
         rate: rate(view),
         breaker: view.table("breaker").map(|it| Breaker {
             failures: it.int("failures").unwrap_or(20),
@@ -37,27 +36,6 @@ pub(super) fn flow(
             entries: it.int("entries").unwrap_or(100_000),
             header: it.text("header").map_or("message-id", |it| it.text).into(),
         }),
-    }
-}
-
-/// Says so where the order that a route keeps is not kept behind it: weida has one inside a transfer only. [weida BR-11]
-pub(super) fn order_ends_here(view: &View<'_>, config: &RouteConfig, report: &mut Report) {
-    if config.flow.ordering != Ordering::None
-        && config.to.weida().is_some()
-        && config.route.pattern == Pattern::Push
-        && matches!(config.route.ack_on, AckOn::Sent | AckOn::Receipt)
-        && !view.has("ack_on")
-        && let Some(ordering) = view.text("ordering")
-    {
-        let message = "the pushes leave in order, and the peer may read two of them in another one";
-        let help = "`ack_on = \"accepted\"` with a peer that reports it; where that order is enough, write out the `ack_on` that you mean";
-        report.warn(
-            "W019",
-            ordering.at,
-            &view.key_path("ordering"),
-            message,
-            help,
-        );
     }
 }
 
@@ -80,8 +58,8 @@ fn key(
 ) -> Option<Template> {
     let text = view.text("key")?;
     let path = view.key_path("key");
-    if ordering != Ordering::PerKey {
-        let message = "`key` says what is kept in order, and this route doesn't order by a key";
+    if ordering == Ordering::Total {
+        let message = "`key` has no effect with `ordering = \"total\"`";
         let help = "`ordering = \"per-key\"`, or remove `key`";
         report.error("E031", view.key_at("key"), &path, message, help);
         return None;

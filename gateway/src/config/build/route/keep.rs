@@ -10,6 +10,7 @@ use super::super::super::valid::{
 use super::super::view::View;
 use super::BuiltRoute;
 use super::ends::Ends;
+use super::promise::Promise;
 
 /// Whether the route says that what has to wait goes to the disk.
 pub(super) fn spills(view: &View<'_>) -> bool {
@@ -74,9 +75,17 @@ pub(super) fn level(
 pub(super) fn dead_letter(
     view: &View<'_>,
     ends: &Ends,
-    delivery: DeliveryClass,
+    promise: Promise,
     report: &mut Report,
 ) -> DeadLetter {
+    let delivery = promise.delivery;
+    // Such a source deletes what the route acknowledges, even if the destination is at-most-once.
+    let source_relies_on_route =
+        !promise.accepts_loss && !ends.is_request() && ends.source_forgets().is_none();
+    let wants_letters = !ends.is_request()
+        && view
+            .text("on_unroutable")
+            .is_some_and(|word| matches!(word.text, "dead-letter" | "dead"));
     let table = view.table_or_empty("dead_letter");
     let default = DeadLetter::default();
     let to = match table.text("to").map(|it| it.text) {
@@ -86,6 +95,7 @@ pub(super) fn dead_letter(
         Some("discard") => DeadLetterTo::Discard,
         None if table.table("to").is_some() => DeadLetterTo::Route,
         _ if delivery == DeliveryClass::AtLeastOnce => DeadLetterTo::Store,
+        _ if source_relies_on_route || wants_letters => DeadLetterTo::Store,
         _ => DeadLetterTo::Discard,
     };
     let forgets = delivery == DeliveryClass::AtMostOnce
@@ -128,9 +138,20 @@ pub(super) fn dead_letter(
                 .map_or(bounds.max_bytes, |bytes| bytes as u64),
             on_full: match table.text("on_full").map(|it| it.text) {
                 Some("drop-oldest") => OnFull::DropOldest,
-                _ => OnFull::Block,
+                Some(_) => OnFull::Block,
+                None => default_on_full(ends),
             },
         },
+    }
+}
+
+/// Pauses only a source that keeps its messages safely while it waits.
+const fn default_on_full(ends: &Ends) -> OnFull {
+    match &ends.from {
+        End::Foreign(ForeignEnd::Broker(_)) => OnFull::EvictLargestTopic,
+        End::Foreign(ForeignEnd::Address(_)) => OnFull::Refuse,
+        _ if ends.source_is_queue() => OnFull::Block,
+        _ => OnFull::Refuse,
     }
 }
 

@@ -36,6 +36,9 @@ pub(super) fn table(route: &View<'_>, built: &[BuiltRoute]) -> Option<(Table, Or
         entry("name", text(&format!("{}{DEAD_SUFFIX}", name.text))),
         entry("from", of(vec![entry("letters", text(name.text))])),
         to.clone(),
+        entry("delivery", text("at-least-once")),
+        // The letter stays in this route's store, so that it does not hold up its source.
+        entry("on_unroutable", text("dead-letter")),
         // A few at a time: what comes next waits where it is.
         entry(
             "buffer",
@@ -49,7 +52,7 @@ pub(super) fn table(route: &View<'_>, built: &[BuiltRoute]) -> Option<(Table, Or
     let bounds = ["max_attempts", "max_messages", "max_bytes", "on_full"];
     let bounds = bounds.iter().filter_map(|key| dead.entry(key));
     entries.push(entry("dead_letter", of(bounds.cloned().collect())));
-    let tenant = carried.config.tenant.as_ref();
+    let tenant = carried.config.route.tenant.as_ref();
     entries.extend(tenant.map(|it| entry("tenant", text(it))));
     entries.extend(route.entry("cross_tenant").cloned());
     Some((Table { entries }, at, dead.path))
@@ -80,7 +83,7 @@ pub(super) fn ends(
         }
         return Some(Ends {
             pattern,
-            onward: None,
+            sink_pattern: pattern,
             from,
             to: End::Weida(weida),
         });
@@ -95,7 +98,7 @@ pub(super) fn ends(
     }
     Some(Ends {
         pattern: Pattern::Push,
-        onward: Some(end.joins().unwrap_or(Pattern::Pull)),
+        sink_pattern: end.joins().unwrap_or(Pattern::Pull),
         from,
         to: End::Foreign(end),
     })

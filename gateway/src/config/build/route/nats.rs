@@ -25,12 +25,10 @@ const OF_STREAM: &[&str] = &[
     "batch",
     "max_deliver",
     "backoff",
-    "hold",
-    "max_hold",
 ];
 const OF_BUCKET: &[&str] = &["watch"];
 const OF_ASKING: &[&str] = &["max_replies", "window"];
-const OF_STORING: &[&str] = &["dedup", "duplicate_window", "retry_beyond_window"];
+const OF_STORING: &[&str] = &["dedup"];
 const OF_KEYS: &[&str] = &["kv"];
 /// What an end is about, and what goes with any.
 const OTHERS: &[&str] = &[
@@ -174,7 +172,6 @@ fn stream(view: &View<'_>, report: &mut Report) -> Option<StreamOrigin> {
         batch: view.int("batch").unwrap_or(usual.batch),
         max_deliver: view.int("max_deliver"),
         backoff: waits(view, report),
-        max_hold: view.duration("max_hold").unwrap_or(usual.max_hold),
         ..usual
     })
 }
@@ -224,15 +221,9 @@ fn target(view: &View<'_>, report: &mut Report) -> Option<Target> {
     refuse(view, &[OF_KEYS], "a subject; a `bucket` has that", report);
     if let Some(stream) = stream {
         refuse(view, &[OF_ASKING], "a stream", report);
-        let usual = StreamTarget::default();
         return Some(Target::Stream(StreamTarget {
             stream: Some(stream.text.into()),
             dedup: view.bool("dedup").unwrap_or(true),
-            duplicate_window: view
-                .duration("duplicate_window")
-                .unwrap_or(usual.duplicate_window),
-            retry_beyond_window: view.bool("retry_beyond_window").unwrap_or(false),
-            ..usual
         }));
     }
     refuse(

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, NamedLoss, Pattern};
+use weida_bridge::{AckOn, DeliveryClass, Level, NamedLoss, Pattern};
 
 use super::super::super::report::Report;
 use super::super::super::valid::{Broker, ForeignEnd, OnError, Overflow};
-use super::super::view::View;
-use super::across;
+use super::super::broker::named;
+use super::super::view::{Text, View};
 use super::ends::Ends;
 
 /// Delivery and level that both ends can keep.
@@ -16,17 +16,22 @@ use super::ends::Ends;
 pub(super) struct Promise {
     pub(super) delivery: DeliveryClass,
     pub(super) ack_on: AckOn,
+    /// The operator wrote `delivery = "at-most-once"`, and so accepts losses that the route could
+    /// avoid.
+    pub(super) accepts_loss: bool,
+    /// Why the ends cannot keep at-least-once.
+    pub(super) limit: Option<&'static str>,
 }
 
 impl Promise {
-    /// Off for at-least-once, 10 s otherwise; never off where somebody waits for an answer. `[reconciled R6, R8]`
+    /// Returns the default `timeout`. A one-way message expires only if the operator accepts loss.
     pub(super) fn default_timeout(self, ends: &Ends) -> Option<Duration> {
-        let waits = matches!(ends.pattern, Pattern::Request | Pattern::Reply);
+        let waits = ends.is_request();
         if ends.has_zmq() {
             // Work that nobody has taken yet is waited with, however long that takes. [zmq 17.3 L11, 17.4]
             return waits.then_some(Duration::from_secs(30));
         }
-        (waits || self.delivery == DeliveryClass::AtMostOnce).then_some(Duration::from_secs(10))
+        (waits || self.accepts_loss).then_some(Duration::from_secs(10))
     }
 
     /// What is lost by configuration, for display: nobody should have to find it out. `[weida BR-5]`
@@ -41,7 +46,7 @@ impl Promise {
                         "what is published while the connection is down is missed",
                     );
                 }
-                if ends.outward() == Pattern::Subscribe {
+                if ends.sink_pattern == Pattern::Subscribe {
                     lost(
                         "fan-out",
                         "a subscriber that is away or reads too slowly misses copies",
@@ -84,7 +89,7 @@ impl Promise {
         {
             lost("L9", "who asks is not told that no answer comes");
         }
-        if ends.outward() == Pattern::Push && self.ack_on == AckOn::Receipt {
+        if ends.sink_pattern == Pattern::Push && self.ack_on == AckOn::Receipt {
             lost(
                 "N3",
                 "a receipt says that the peer's transport has the bytes, not that anybody took them",
@@ -108,105 +113,79 @@ pub(super) fn promise(
     brokers: &[Broker],
     report: &mut Report,
 ) -> Option<Promise> {
-    let delivery = delivery(view, ends, report);
-    keeps_session(view, ends, delivery, brokers, report);
-    let ack_on = ack_on(view, ends, delivery, report)?;
-    Some(Promise { delivery, ack_on })
+    let (limit, help) = at_least_once_limit(view, ends, brokers).unzip();
+    let written = view.text("delivery").map(|word| word.text);
+    let accepts_loss = written == Some("at-most-once");
+    let delivery = match accepts_loss || (written.is_none() && limit.is_some()) {
+        true => DeliveryClass::AtMostOnce,
+        false => DeliveryClass::AtLeastOnce,
+    };
+    if let (Some("at-least-once"), Some(reason), Some(help)) = (written, limit, help) {
+        let message = format!("at-least-once can't be kept here: {reason}");
+        let path = view.key_path("delivery");
+        report.error("E038", view.at("delivery"), &path, message, help);
+    }
+    let ack_on = match view.text("ack_on") {
+        Some(text) => ack_on(view, text, ends, delivery, report)?,
+        None => default_ack_on(view, ends, accepts_loss),
+    };
+    Some(Promise {
+        delivery,
+        ack_on,
+        accepts_loss,
+        limit,
+    })
 }
 
-/// What a broker kept for us is thrown away by a clean start. `[mqtt R15]`
-fn keeps_session(
+/// Returns why the ends cannot keep at-least-once, and what the operator can do about it.
+fn at_least_once_limit(
     view: &View<'_>,
     ends: &Ends,
-    delivery: DeliveryClass,
     brokers: &[Broker],
-    report: &mut Report,
-) {
-    let Some(ForeignEnd::Broker(end)) = ends.from.foreign() else {
-        return;
-    };
-    let clean = brokers
-        .iter()
-        .filter(|it| it.name == end.broker)
-        .any(|it| it.mqtt().is_some_and(|client| client.clean_start));
-    if delivery == DeliveryClass::AtLeastOnce && clean {
-        let message = format!(
-            "at-least-once from `{}` can't be kept: its `clean_start` gives up at every connect what came meanwhile",
-            end.broker
-        );
-        let help = "remove `clean_start = true`, or say `delivery = \"at-most-once\"`";
-        report.error("E038", view.at, &view.path, message, help.to_owned());
+) -> Option<(&'static str, &'static str)> {
+    if let Some(reason) = ends.source_forgets().or_else(|| ends.sink_loses()) {
+        return Some((reason, "remove `delivery` to get at-most-once"));
     }
+    if ends.is_request() && !view.bool("idempotent").unwrap_or(false) {
+        return Some((
+            "a retried request may be executed twice",
+            "remove `delivery`, or set `idempotent = true` if that is harmless",
+        ));
+    }
+    let Some(ForeignEnd::Broker(end)) = ends.from.foreign() else {
+        return None;
+    };
+    let client = named(brokers, &end.broker).and_then(Broker::mqtt)?;
+    client.clean_start.then_some((
+        "with `clean_start`, the broker discards queued messages at every connect",
+        "remove `clean_start = true` from the broker, or remove `delivery`",
+    ))
 }
 
-fn delivery(view: &View<'_>, ends: &Ends, report: &mut Report) -> DeliveryClass {
-    if view
-        .text("delivery")
-        .is_some_and(|it| it.text == "at-most-once")
-    {
-        return DeliveryClass::AtMostOnce;
+fn default_ack_on(view: &View<'_>, ends: &Ends, accepts_loss: bool) -> AckOn {
+    let sink = ends.to.foreign();
+    let is_ordered = view
+        .text("ordering")
+        .is_some_and(|word| word.text != "none");
+    match ends.sink_pattern {
+        // The requester waits for the answer itself.
+        Pattern::Reply if !sink.is_some_and(ForeignEnd::only_tells) => AckOn::Reply,
+        Pattern::Publish | Pattern::Subscribe => AckOn::Sent,
+        // A weida peer may read concurrent transfers in any order, so ordering needs its reports.
+        Pattern::Push if !accepts_loss || is_ordered => AckOn::Accepted,
+        Pattern::Request if ends.has_zmq() => AckOn::Sent,
+        _ if accepts_loss || sink.is_some_and(|end| end.gives().0 < Level::Receipt) => AckOn::Sent,
+        _ => AckOn::Receipt,
     }
-    // A word that is none was told already.
-    if view.has("delivery")
-        && view
-            .text("delivery")
-            .is_none_or(|it| it.text != "at-least-once")
-    {
-        return DeliveryClass::AtLeastOnce;
-    }
-    let idempotent = view.bool("idempotent").unwrap_or(false);
-    let is_zmq = ends.has_zmq();
-    let is_exchange = matches!(ends.pattern, Pattern::Request | Pattern::Reply);
-    let answers = is_exchange && !is_zmq;
-    let across = ends.across();
-    let across = across.map(|(from, to)| across::unkept(from, to, is_exchange, idempotent));
-    let reason = match ends.pattern {
-        _ if across.is_some() => across.flatten(),
-        _ if is_zmq => Some("ZeroMQ acknowledges nothing"),
-        Pattern::Publish => Some("a fan-out is not acknowledged by anybody"),
-        Pattern::Subscribe => Some("a subscription delivers once and can't be asked again"),
-        Pattern::Request | Pattern::Reply if !idempotent => {
-            Some("a request that is tried again may be done twice")
-        }
-        _ => match (ends.from.foreign(), ends.to.foreign()) {
-            (Some(from), _) => from.forgets(),
-            (None, to) => to.and_then(ForeignEnd::loses),
-        },
-    };
-    if let Some(reason) = reason {
-        let spelled = view.has("delivery");
-        let (at, path) = if spelled {
-            (view.at("delivery"), view.key_path("delivery"))
-        } else {
-            (view.at, view.path.clone())
-        };
-        let default = if spelled { "" } else { " (the default)" };
-        let message = format!("at-least-once{default} can't be kept here: {reason}");
-        let help = if answers {
-            "say `delivery = \"at-most-once\"`, or `idempotent = true` when doing it twice is harmless"
-        } else {
-            "say `delivery = \"at-most-once\"`"
-        };
-        report.error("E038", at, &path, message, help.to_owned());
-    }
-    DeliveryClass::AtLeastOnce
 }
 
 fn ack_on(
     view: &View<'_>,
+    text: Text<'_>,
     ends: &Ends,
     delivery: DeliveryClass,
     report: &mut Report,
 ) -> Option<AckOn> {
-    let one_way = ends.telling().is_some_and(ForeignEnd::only_tells);
-    let Some(text) = view.text("ack_on") else {
-        return Some(match (ends.outward(), delivery) {
-            // The requester waits for the answer itself.
-            (Pattern::Reply, _) if !one_way => AckOn::Reply,
-            (_, DeliveryClass::AtLeastOnce) => AckOn::Receipt,
-            (_, DeliveryClass::AtMostOnce) => AckOn::Sent,
-        });
-    };
     let (at, path) = (text.at, view.key_path("ack_on"));
     let level = match text.text {
         "sent" => AckOn::Sent,
@@ -219,7 +198,7 @@ fn ack_on(
     };
     if level == AckOn::Sent && delivery == DeliveryClass::AtLeastOnce {
         let message = "`sent` says nothing about arrival: it goes with at-most-once only";
-        let help = "`ack_on = \"receipt\"`, or `delivery = \"at-most-once\"`".to_owned();
+        let help = "remove `ack_on`, or set `delivery = \"at-most-once\"`";
         report.error("E037", at, &path, message, help);
         return None;
     }
@@ -230,15 +209,19 @@ fn ack_on(
     match by_us.unwrap_or_else(|| limit(ends, level)) {
         Verdict::Kept => Some(level),
         Verdict::Can => {
-            if ends.outward() == Pattern::Push
-                && matches!(level, AckOn::Accepted | AckOn::Stored | AckOn::Processed)
-            {
+            let to_peer = ends.sink_pattern == Pattern::Push;
+            if to_peer && matches!(level, AckOn::Stored | AckOn::Processed) {
                 let message = format!(
-                    "a peer whose application reports no `{}` holds every attempt until `attempt_timeout`",
+                    "messages stay in flight unless the peer's application reports `{}`",
                     text.text
                 );
-                let help = "make sure that it reports that, or say `ack_on = \"receipt\"`";
+                let help = "make sure that it does, or remove `ack_on`";
                 report.warn("W013", at, &path, message, help);
+            }
+            if to_peer && level == AckOn::Receipt && delivery == DeliveryClass::AtLeastOnce {
+                let message = "a receipt comes from the peer's transport: the message is lost if the peer then rejects it or stops";
+                let help = "remove `ack_on`, unless the peer cannot report `accepted`";
+                report.warn("W021", at, &path, message, help);
             }
             Some(level)
         }
@@ -271,10 +254,11 @@ fn limit(ends: &Ends, level: AckOn) -> Verdict {
     use AckOn::{Accepted, Processed, Receipt, Reply, Sent, Stored};
     use Verdict::{Can, Later, Never};
 
-    let (pattern, telling) = (ends.outward(), ends.telling());
+    let (pattern, telling) = (ends.sink_pattern, ends.to.foreign());
     let qos = telling.map_or(0, ForeignEnd::qos);
     let only_tells = telling.is_some_and(ForeignEnd::only_tells);
-    if matches!(telling, Some(ForeignEnd::Zmq(_))) {
+    let zmq_asks = pattern == Pattern::Request && ends.has_zmq();
+    if zmq_asks || matches!(telling, Some(ForeignEnd::Zmq(_))) {
         return match (pattern, level) {
             (Pattern::Request | Pattern::Reply, Reply) => Can,
             (Pattern::Reply, Sent) => Never(
@@ -307,7 +291,9 @@ fn limit(ends: &Ends, level: AckOn) -> Verdict {
         (Pattern::Subscribe, _) => Never("the weida publisher doesn't wait for anything", "sent"),
         // Above its transport's receipt a peer says so by a cursor, which the route orders.
         (Pattern::Push, Sent | Receipt | Accepted | Stored | Processed) => Can,
-        (Pattern::Push, Reply) => Never("a push has no answer; pattern \"request\" has", "receipt"),
+        (Pattern::Push, Reply) => {
+            Never("a push has no answer; pattern \"request\" has", "accepted")
+        }
         (Pattern::Request, Sent | Receipt | Reply) => Can,
         (Pattern::Request, Accepted | Stored | Processed) => Later(
             "the route doesn't look at the level that a reply names, so every reply would count as that",

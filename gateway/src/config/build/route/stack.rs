@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{Pattern, RetainPolicy};
+use weida_bridge::{DeliveryClass, Pattern, RetainPolicy};
 
 use super::super::super::report::Report;
-use super::super::super::valid::{Buffer, Condition, ForeignEnd, Overflow, Retry, Transform};
+use super::super::super::valid::{
+    Buffer, Condition, End, ForeignEnd, Overflow, Retry, Transform, Unroutable,
+};
 use super::super::view::View;
 use super::ends::Ends;
 
@@ -21,7 +23,12 @@ pub(super) struct Stack {
     pub(super) retry: Retry,
 }
 
-pub(super) fn stack(view: &View<'_>, ends: Option<&Ends>, report: &mut Report) -> Stack {
+pub(super) fn stack(
+    view: &View<'_>,
+    ends: Option<&Ends>,
+    delivery: Option<DeliveryClass>,
+    report: &mut Report,
+) -> Stack {
     // A broker may sync its disk before it confirms.
     let confirms = ends.is_some_and(|it| {
         let to = it.to.foreign();
@@ -42,10 +49,53 @@ pub(super) fn stack(view: &View<'_>, ends: Option<&Ends>, report: &mut Report) -
     Stack {
         conditions: conditions(view, report),
         transform: transform(view, report),
-        overflow: overflow(view, ends, report),
+        overflow: overflow(view, ends, delivery, report),
         attempt_timeout,
         buffer: buffer(view, ends),
         retry: retry(view, report),
+    }
+}
+
+/// Returns what the route does with a message that has no subscriber at the destination.
+pub(super) fn on_unroutable(view: &View<'_>, ends: &Ends, delivery: DeliveryClass) -> Unroutable {
+    match view.text("on_unroutable").map(|word| word.text) {
+        Some("retry" | "hold") => return Unroutable::Retry,
+        Some("dead-letter" | "dead") => return Unroutable::DeadLetter,
+        Some("drop") => return Unroutable::Drop,
+        _ => {}
+    }
+    if ends.is_request() {
+        // The requester learns at once that there is no responder.
+        return Unroutable::DeadLetter;
+    }
+    let is_subscription =
+        matches!(ends.from.foreign(), Some(ForeignEnd::Queue(queue)) if queue.is_temporary());
+    if ends.source_is_queue() && !is_subscription {
+        return Unroutable::Retry;
+    }
+    let has_subscribers = match &ends.to {
+        End::Weida(_) => ends.pattern == Pattern::Publish,
+        End::Foreign(ForeignEnd::Mqtt(_) | ForeignEnd::Broker(_)) => true,
+        End::Foreign(ForeignEnd::Zmq(end)) => end.pattern.has_topics(),
+        End::Foreign(ForeignEnd::Nats(end)) => end.loses().is_some(),
+        End::Foreign(ForeignEnd::Address(end)) => end.fans_out,
+        // A key without a binding may never get one, and waiting for it would stall the source.
+        End::Foreign(ForeignEnd::Exchange(end)) if !end.exchange.is_empty() => {
+            return match delivery {
+                DeliveryClass::AtLeastOnce => Unroutable::DeadLetter,
+                DeliveryClass::AtMostOnce => Unroutable::Filter,
+            };
+        }
+        End::Foreign(
+            ForeignEnd::Exchange(_)
+            | ForeignEnd::Node(_)
+            | ForeignEnd::Queue(_)
+            | ForeignEnd::Letters(_),
+        ) => false,
+    };
+    match has_subscribers {
+        true => Unroutable::Filter,
+        false => Unroutable::Retry,
     }
 }
 
@@ -61,8 +111,6 @@ pub(super) fn without_effect(view: &View<'_>, ends: &Ends, report: &mut Report) 
         "timeout",
         "in_flight",
         "attempt_timeout",
-        "dead_letter",
-        "on_unroutable",
         "breaker",
     ];
     for key in keys.iter().filter(|key| view.has(key)) {
@@ -143,16 +191,6 @@ fn transform(view: &View<'_>, report: &mut Report) -> Transform {
         }
         meta.push((Box::from(name), Box::from(value.text)));
     }
-    if meta.len() > 32 {
-        let message = format!("{} entries of metadata, 32 cross a route", meta.len());
-        report.error(
-            "E007",
-            set.key_at("meta"),
-            &set.key_path("meta"),
-            message,
-            "leave some out",
-        );
-    }
     Transform {
         content_type: set.text("content_type").map(|it| it.text.to_owned()),
         meta,
@@ -164,8 +202,17 @@ fn transform(view: &View<'_>, report: &mut Report) -> Transform {
     }
 }
 
-fn overflow(view: &View<'_>, ends: Option<&Ends>, report: &mut Report) -> Overflow {
+fn overflow(
+    view: &View<'_>,
+    ends: Option<&Ends>,
+    delivery: Option<DeliveryClass>,
+    report: &mut Report,
+) -> Overflow {
+    let cannot_wait = |ends: &Ends| {
+        !ends.is_request() && ends.from.foreign().is_some_and(|from| !from.can_wait())
+    };
     let overflow = match view.text("overflow").map(|it| it.text) {
+        None if ends.is_some_and(cannot_wait) => return Overflow::DropNewest,
         Some("reject") => Overflow::Reject,
         Some("drop-newest") => Overflow::DropNewest,
         Some("drop-oldest") => Overflow::DropOldest,
@@ -175,9 +222,8 @@ fn overflow(view: &View<'_>, ends: Option<&Ends>, report: &mut Report) -> Overfl
     super::keep::overflow(view, ends, report);
     let (at, path) = (view.at("overflow"), view.key_path("overflow"));
     let drops = matches!(overflow, Overflow::DropNewest | Overflow::DropOldest);
-    let at_most_once = view
-        .text("delivery")
-        .is_some_and(|it| it.text == "at-most-once");
+    // Without valid ends the guarantee is unknown, and their own error is enough.
+    let at_most_once = delivery != Some(DeliveryClass::AtLeastOnce);
     if drops && !at_most_once {
         let message = "a route that drops when it is full can't be at-least-once";
         let help =
@@ -204,13 +250,7 @@ fn overflow(view: &View<'_>, ends: Option<&Ends>, report: &mut Report) -> Overfl
         report.error("E040", at, &path, message, help);
     }
     // A fan-out never waits, and whoever asks can be refused.
-    let may_not_wait = |it: &Ends| {
-        let one_way = match it.across() {
-            Some(_) => it.pattern != Pattern::Request,
-            None => it.pattern == Pattern::Push,
-        };
-        one_way && it.from.foreign().is_some_and(|from| !from.can_wait())
-    };
+    let may_not_wait = |ends: &Ends| cannot_wait(ends) && ends.sink_pattern != Pattern::Publish;
     if !drops && ends.is_some_and(may_not_wait) {
         let message = "a subscription can't wait for a route that is full";
         let help = "`overflow = \"drop-newest\"` or `\"drop-oldest\"`";
@@ -232,12 +272,7 @@ fn buffer(view: &View<'_>, ends: Option<&Ends>) -> Buffer {
 fn retry(view: &View<'_>, report: &mut Report) -> Retry {
     let view = view.table_or_empty("retry");
     let default = Retry::default();
-    #[expect(clippy::cast_possible_truncation, reason = "a share between 0 and 10")]
-    let ratio = view.float("budget_ratio").map(|it| it as f32);
     let retry = Retry {
-        budget_ratio: ratio.unwrap_or(default.budget_ratio),
-        min_per_second: view.int("min_per_second").unwrap_or(default.min_per_second),
-        window: view.duration("window").unwrap_or(default.window),
         backoff_min: view.duration("backoff_min").unwrap_or(default.backoff_min),
         backoff_max: view.duration("backoff_max").unwrap_or(default.backoff_max),
     };

@@ -370,8 +370,29 @@ async fn sink(puller: weida::Puller) -> Result<(), Failure> {
             tell!("{}", Escaped(topic));
         }
         let copied = print(&mut transfer, &mut out).await;
+        let printed = copied.as_ref().ok().copied();
         abandoned(copied)?;
         end_line(&mut out).await?;
+        report(&transfer, printed).await;
+    }
+}
+
+/// Sends the report that the sender ordered, if any: `Accepted` for a complete payload of
+/// `bytes`, and a cancellation for an incomplete one.
+async fn report(transfer: &weida::IncomingTransfer, bytes: Option<u64>) {
+    let Some(mut reporter) = transfer.reporter() else {
+        return;
+    };
+    let (level, offset) = match bytes {
+        Some(bytes) => (weida::Acknowledgement::Accepted.into(), bytes),
+        None => (weida::REFUSED_LEVEL, weida::codes::CANCELED),
+    };
+    let sent = async {
+        reporter.report(level, offset).await?;
+        reporter.finish().await
+    };
+    if let Err(error) = sent.await {
+        tell!("failed to send a report: {error}");
     }
 }
 
@@ -409,19 +430,21 @@ struct Seen {
 
 impl Seen {
     async fn read(&self, mut transfer: weida::IncomingTransfer) {
+        let mut bytes = 0;
         loop {
             let next = tokio::time::timeout(STALL, transfer.read_chunk(DISCARD_CHUNK_BYTES));
-            let counter = match next.await {
+            let (counter, complete) = match next.await {
                 Ok(Ok(Some(chunk))) => {
                     let read = chunk.len() as u64;
+                    bytes += read;
                     self.bytes.fetch_add(read, Ordering::Relaxed);
                     continue;
                 }
-                Ok(Ok(None)) => &self.payloads,
-                Ok(Err(_)) | Err(_) => &self.abandoned,
+                Ok(Ok(None)) => (&self.payloads, Some(bytes)),
+                Ok(Err(_)) | Err(_) => (&self.abandoned, None),
             };
             counter.fetch_add(1, Ordering::Relaxed);
-            return;
+            return report(&transfer, complete).await;
         }
     }
 }

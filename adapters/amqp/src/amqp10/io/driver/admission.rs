@@ -67,7 +67,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.inlets = Some(Inlets::new(Sender {
             shown: Arc::new(shown),
             metrics: Arc::clone(&self.host.metrics),
-            max_hold: self.host.config.max_hold,
         }));
     }
 

@@ -58,7 +58,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 // We have none of its earlier deliveries, so it sends them again. [AMQP10 2.6.13]
                 let ours = attach.unsettled.map(|_| Value::Map(Vec::new()));
                 self.connection.accept_again(link, accepted, ours, false);
-                if let Some(streaming) = &inlet.streaming {
+                if let Some(streaming) = inlet.streaming() {
                     self.connection.watch_above(link, streaming.above_bytes());
                 }
             }

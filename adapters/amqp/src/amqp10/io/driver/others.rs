@@ -35,7 +35,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let to = message.properties.to.clone().unwrap_or_default();
         let questions = &self.host.questions;
         if brings == Brings::Answers || *to == *questions.address() {
-            questions.answered(message, &self.host.metrics);
+            let is_orphan = !questions.answered(message);
+            self.host.metrics.reply_orphan.add(u64::from(is_orphan));
             let state = DeliveryState::Accepted;
             return self.connection.settle(link, &delivery, state);
         }

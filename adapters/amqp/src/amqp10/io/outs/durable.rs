@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{Outcome, Refusal};
+use weida_bridge::Outcome;
 
 use super::{Feed, Outs};
 use crate::amqp10::codec::ErrorBody;
 use crate::amqp10::io::host::Host;
 use crate::amqp10::io::kept::{Ready, Unsettled, Written};
 use crate::amqp10::state::{Connection, LinkId};
-use crate::bridge::Said;
+use crate::bridge::{Outflow, Said};
 
 impl Outs {
     /// Sends what a link that is kept has ready.
@@ -31,25 +31,22 @@ impl Outs {
             Some(Ready::Message(owed, tag)) => (*owed, tag),
         };
         let outlet = Arc::clone(&kept.outlet);
-        let outcome = match outlet.encode(&owed, Instant::now()) {
-            Err(outcome) => outcome,
-            Ok(message) if !connection.fits(link, message.len()) => {
-                Outcome::Refused(Refusal::TooLarge)
-            }
-            Ok(message) => {
-                match connection.send_as(link, message, false, Some(tag.clone())) {
-                    Some(id) => {
-                        host.metrics.sent.add(1);
-                        self.owed.insert((link, id), (outlet, owed));
-                    }
-                    // Its credit is gone meanwhile.
-                    None => kept.ready.push_front(Ready::Message(Box::new(owed), tag)),
-                }
-                return;
-            }
+        let Some(message) = Outflow::encode(&owed, Instant::now()) else {
+            self.owed_bytes -= owed.bytes();
+            return outlet.finish(owed, Outcome::Expired);
         };
-        self.owed_bytes -= owed.bytes();
-        outlet.end(owed, outcome);
+        if !connection.fits(link, message.len()) {
+            self.owed_bytes -= owed.bytes();
+            return outlet.too_large(owed, message.len());
+        }
+        match connection.send_as(link, message, false, Some(tag.clone())) {
+            Some(id) => {
+                host.metrics.sent.add(1);
+                self.owed.insert((link, id), (outlet, owed));
+            }
+            // Its credit is gone meanwhile.
+            None => kept.ready.push_front(Ready::Message(Box::new(owed), tag)),
+        }
     }
 
     /// A message is on the disk, or cannot be; then its link has to go, with this error.
@@ -68,14 +65,14 @@ impl Outs {
             kept.writing -= 1;
             match result {
                 Ok(row) => {
-                    owed.keep(row);
+                    kept.outlet.keep(&mut owed, row);
                     kept.ready.push_back(Ready::Message(Box::new(owed), tag));
                     return None;
                 }
                 Err(error) => {
                     self.owed_bytes -= owed.bytes();
                     let outlet = &kept.outlet;
-                    outlet.settled(owed, Said::Unsent, self.client, &host.metrics);
+                    outlet.settled(owed, &Said::Unsent, self.client, &host.metrics);
                     return Some(Unsettled::refused(&error));
                 }
             }
@@ -87,11 +84,11 @@ impl Outs {
         kept.writing -= 1;
         let waits = result.is_ok() && !*ended;
         if let Ok(row) = result {
-            owed.keep(row);
+            kept.outlet.keep(&mut owed, row);
         }
         if !waits {
             let outlet = &kept.outlet;
-            outlet.settled(owed, Said::Unsent, self.client, &host.metrics);
+            outlet.settled(owed, &Said::Unsent, self.client, &host.metrics);
         }
         if kept.writing == 0 {
             let (kept, ended) = self.leaving.swap_remove(at);

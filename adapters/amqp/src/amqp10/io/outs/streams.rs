@@ -13,9 +13,12 @@ use weida_bridge::body::{Body, Pieces};
 use weida_bridge::{Outcome, Refusal};
 
 use super::{Outs, SENT};
+use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::io::host::Host;
 use crate::amqp10::state::{Connection, LinkId, Part, Then};
 use crate::bridge::{Outflow, Owed, Said};
+
+const ABORTED: &str = "the transfer of a streamed body was aborted";
 
 /// The next piece, the end of the body, or what becomes of a message that is broken off.
 type Step = Result<Option<Bytes>, Outcome>;
@@ -43,10 +46,14 @@ struct Stream {
 impl Stream {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Step> {
         match self.said {
-            Some(Said::Rejected) => Poll::Ready(Err(Outcome::Refused(Refusal::Rejected))),
+            Some(Said::Settled(Some(DeliveryState::Rejected(_)))) => {
+                Poll::Ready(Err(Outcome::Refused(Refusal::Rejected)))
+            }
             // Nobody has accepted a message of which he has a part.
             Some(_) => Poll::Ready(Err(Outcome::Indeterminate)),
-            None if self.owed.is_abandoned() => Poll::Ready(Err(Outcome::Indeterminate)),
+            None if self.outlet.is_abandoned(&self.owed) => {
+                Poll::Ready(Err(Outcome::Indeterminate))
+            }
             None if self.wants => self.pieces.poll_next(cx).map_err(Outcome::Dropped),
             None => {
                 let stalled = self.stalls.as_mut().poll(cx);
@@ -79,16 +86,18 @@ impl Streams {
     }
 
     /// The client speaks of a message that may not be whole yet.
-    pub(super) fn settled(&mut self, link: LinkId, id: u32, said: Said) {
+    pub(super) fn settled(&mut self, link: LinkId, id: u32, said: &Said) {
         if let Some(stream) = self.0.get_mut(&link).filter(|it| it.id == id) {
-            stream.said = Some(said);
+            stream.said = Some(said.clone());
         }
     }
 
     /// The link is gone, and what went out on it can go to nobody else.
     pub(super) fn detach(&mut self, link: LinkId) {
         if let Some(stream) = self.0.remove(&link) {
-            stream.outlet.end(stream.owed, Outcome::Indeterminate);
+            stream
+                .outlet
+                .fail(stream.owed, Outcome::Indeterminate, ABORTED);
         }
     }
 }
@@ -102,18 +111,18 @@ impl Outs {
         connection: &mut Connection,
         host: &Host,
     ) {
-        let head = match outlet.encode_head(&owed, body, Instant::now()) {
+        let head = match Outflow::encode_head(&owed, body, Instant::now()) {
             Ok((head, all)) if connection.fits(link, all) => head,
-            Ok(_) => return outlet.end(owed, Outcome::Refused(Refusal::TooLarge)),
-            Err(outcome) => return outlet.end(owed, outcome),
+            Ok((_, all)) => return outlet.too_large(owed, all),
+            Err((outcome, what)) => return outlet.fail(owed, outcome, what),
         };
         let Some(id) = connection.send_beginning(link, head, outlet.on_sent()) else {
             // Its credit is gone meanwhile: another client has it.
-            return outlet.settled(owed, Said::Unsent, self.client, &host.metrics);
+            return outlet.settled(owed, &Said::Unsent, self.client, &host.metrics);
         };
         let Some(pieces) = body.take() else {
             connection.send_part(link, Part::empty(Then::Abort));
-            return outlet.end(owed, Outcome::Indeterminate);
+            return outlet.fail(owed, Outcome::Indeterminate, ABORTED);
         };
         let stream = Stream {
             id,
@@ -147,7 +156,7 @@ impl Outs {
                     connection.send_part(link, Part::empty(Then::End));
                     host.metrics.sent.add(1);
                     if stream.outlet.on_sent() {
-                        stream.outlet.end(stream.owed, SENT);
+                        stream.outlet.finish(stream.owed, SENT);
                     } else {
                         let owed = (stream.outlet, stream.owed);
                         self.owed.insert((link, stream.id), owed);
@@ -155,7 +164,7 @@ impl Outs {
                 }
                 Err(outcome) => {
                     connection.send_part(link, Part::empty(Then::Abort));
-                    stream.outlet.end(stream.owed, outcome);
+                    stream.outlet.fail(stream.owed, outcome, ABORTED);
                 }
             }
         }

@@ -199,6 +199,28 @@ impl Connection {
         }
     }
 
+    /// Withdraws the credit of a receiving link. Transfers that are under way are still taken.
+    pub fn withdraw_credit(&mut self, link: LinkId) {
+        self.set_paused(link, true);
+    }
+
+    /// Grants credit again after [`withdraw_credit`](Self::withdraw_credit).
+    pub fn restore_credit(&mut self, link: LinkId) {
+        self.set_paused(link, false);
+    }
+
+    fn set_paused(&mut self, link: LinkId, paused: bool) {
+        if let Some(session) = self.sessions.get_mut(&link.channel)
+            && !session.ending
+            && let Some(Link::In(incoming)) = session.links.get_mut(&link.handle)
+            && std::mem::replace(&mut incoming.paused, paused) != paused
+        {
+            incoming.renew();
+            let flow = session.link_flow(link.handle);
+            session.say(&Performative::Flow(flow), &mut self.out);
+        }
+    }
+
     /// How many messages a link takes now.
     #[must_use]
     pub fn credit(&self, link: LinkId) -> u32 {

@@ -13,13 +13,13 @@ use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
-use weida_bridge::body::{Body, Length};
-use weida_bridge::{DropCause, Envelope};
+use weida_bridge::body::Length;
+use weida_bridge::{DropCause, Outcome};
 
-use super::{Inlets, Settled, rejected};
+use super::{Inlets, Settled};
 use crate::amqp10::codec::Unpacker;
 use crate::amqp10::state::{Connection, LinkId, Part, Then};
-use crate::bridge::message::ENCODED;
+use crate::bridge::message::{ENCODED, rejected};
 
 /// A piece of this size grows no more. Buffers that grow to a MiB leave the allocator with many times that.
 const PIECE_BYTES: usize = 16 << 10;
@@ -40,13 +40,6 @@ struct Level {
     bytes: AtomicUsize,
     fell: AtomicBool,
     connection: AtomicWaker,
-}
-
-/// The body of a message that waits for its route.
-#[derive(Debug)]
-pub(super) struct Streamed {
-    body: Body,
-    is_encoded: bool,
 }
 
 struct Pipe {
@@ -71,13 +64,11 @@ struct Reader(Arc<Pipe>);
 impl Inlets {
     /// A message has grown large: it goes into its route now, if that has a place for such a one.
     pub(crate) fn grown(&mut self, link: LinkId, connection: &mut Connection, now: Instant) {
-        let Some(inlet) = self.lanes.get(&(link, 0)).map(|lane| &lane.inlet) else {
+        let Some(lane) = self.lanes.get(&(link, 0)) else {
             return;
         };
-        let streaming = inlet
-            .streaming
-            .as_ref()
-            .filter(|_| self.pipes.open.is_none());
+        let inlet = &lane.inlet;
+        let streaming = inlet.streaming().filter(|_| self.pipes.open.is_none());
         let Some(place) = streaming.and_then(|it| it.place()) else {
             return;
         };
@@ -87,9 +78,10 @@ impl Inlets {
         self.sender.metrics.received.add(1);
         let mut bytes = std::mem::take(&mut delivery.message);
         let Ok((unpacker, head)) = Unpacker::begin(&mut bytes, inlet.config.text_body) else {
-            inlet.ledger.lost(bytes.len(), DropCause::BadPayload);
+            lane.source
+                .discard(bytes.len(), &Outcome::Dropped(DropCause::BadPayload));
             return self.settled.push_back(Settled {
-                link: Some(link),
+                link,
                 delivery,
                 state: rejected(DropCause::BadPayload),
                 reply: None,
@@ -101,15 +93,18 @@ impl Inlets {
             level: Arc::clone(&self.pipes.level),
         });
         let length = Length::AtMost(inlet.config.route.max_message_bytes);
-        let streamed = Streamed {
-            body: place.body(length, Reader(Arc::clone(&pipe))),
-            is_encoded: unpacker.is_encoded(),
-        };
+        let body = place.body(length, Reader(Arc::clone(&pipe)));
+        let is_encoded = unpacker.is_encoded();
         self.pipes.open = Some((link, Writer(pipe, unpacker)));
         self.pipes.max_bytes = inlet.config.route.max_message_bytes;
         let then = Then::More;
         self.part(link, Part { bytes, then });
-        self.park((link, 0), delivery, Some(streamed), now);
+        self.push((link, 0), delivery, now, |envelope| {
+            body.into_envelope(envelope);
+            if is_encoded {
+                envelope.content_type = Some(ENCODED.into());
+            }
+        });
     }
 
     /// More of such a message came. Where its end is known already, that is passed over.
@@ -169,16 +164,6 @@ impl Pipes {
     /// Nothing more comes on this link.
     pub(super) fn close(&mut self, link: LinkId) {
         self.open.take_if(|(on, _)| *on == link);
-    }
-}
-
-impl Streamed {
-    /// Gives an envelope that was made of the other sections its payload.
-    pub(super) fn fill(&self, envelope: &mut Envelope) {
-        self.body.clone().into_envelope(envelope);
-        if self.is_encoded {
-            envelope.content_type = Some(ENCODED.into());
-        }
     }
 }
 

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use weida_bridge::{DropCause, Outcome, Retry};
+use weida_bridge::{DropCause, Envelope, Outcome, ReservedNames};
 
 use super::{Outflow, lock};
 use crate::amqp10::config::{FULL_BYTES, bare};
 use crate::amqp10::termini::{Found, Termini};
-use crate::bridge::clients::owed::Owed;
+use crate::bridge::clients::owed::{Owed, Owner};
 
-/// After a store that could not be read.
+/// The delay after a store failed.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Outflow {
     /// Gives messages of links that are over to those who read here, and dead ones to the route's rule. It has no end; dropped, what
     /// it had is still in the store.
     pub(crate) async fn look_after(self: Arc<Self>, termini: Arc<Termini>) {
-        tokio::join!(self.inherit(&termini), self.bury());
+        tokio::join!(self.inherit(&termini), self.dead_letter());
     }
 
     async fn inherit(&self, termini: &Arc<Termini>) {
@@ -30,7 +30,10 @@ impl Outflow {
                 self.has_room().await;
                 match termini.inherit(&mut left).await {
                     Ok(Some(found)) => {
-                        self.give_back(self.found(found), Instant::now());
+                        if let Some(owed) = self.found(found) {
+                            lock(&self.queue).put_back(owed, Instant::now());
+                            self.wake();
+                        }
                     }
                     Ok(None) => break,
                     Err(error) => {
@@ -43,47 +46,63 @@ impl Outflow {
         }
     }
 
-    /// A message out of the store.
-    pub(crate) fn found(&self, found: Found) -> Owed {
-        Owed::found(found, self.config.route.id.clone())
+    /// Prepares a stored message for sending. Dead-letters it if it has no valid subject.
+    pub(crate) fn found(&self, found: Found) -> Option<Owed> {
+        let render = || {
+            self.config
+                .route
+                .destination_name(&found.envelope, &ReservedNames::NONE)
+        };
+        let subject = found.subject.map_or_else(render, Ok);
+        let mut owed = Owed {
+            envelope: Arc::new(found.envelope),
+            subject: String::new(),
+            owner: Owner::Store(found.row),
+            failed: found.attempts.0,
+            returns: found.attempts.1,
+            declined_by: Vec::new(),
+            request: None,
+        };
+        match subject {
+            Ok(subject) => owed.subject = subject,
+            Err(error) => {
+                self.fail(owed, Outcome::Dropped(error.cause), error);
+                return None;
+            }
+        }
+        Some(owed)
     }
 
     /// Waits while too much of what came back waits for a client.
     async fn has_room(&self) {
-        loop {
-            let waits: usize = {
-                let queue = lock(&self.queue);
-                queue.returned.values().map(Owed::bytes).sum()
-            };
-            if waits < FULL_BYTES {
-                return;
-            }
+        while lock(&self.queue).returned_bytes >= FULL_BYTES {
             self.taken.notified().await;
         }
     }
 
-    /// Brings dead messages where the route keeps them. Their sources are done with them, so nobody else would.
-    async fn bury(&self) {
+    /// Dead-letters stored messages that receivers have rejected. The route has released them.
+    async fn dead_letter(&self) {
         loop {
             let dead = lock(&self.queue).dead.pop_front();
-            let Some((owed, cause)) = dead else {
+            let Some((owed, cause, reason)) = dead else {
                 self.died.notified().await;
                 continue;
             };
-            warn!(route = %self.config.route.id, %cause, "message could not be delivered to any client");
-            match self.fabric.bury(owed.envelope.clone(), cause).await {
-                // Kept, or ended as the route says.
-                Ok(Outcome::DeadLettered(_) | Outcome::Dropped(_)) => {
-                    let _: Option<(Owed, DropCause)> = owed.end(Outcome::Filtered);
+            loop {
+                let envelope = Envelope::clone(&owed.envelope);
+                match self
+                    .completer
+                    .dead_letter(envelope, cause, reason.clone())
+                    .await
+                {
+                    Outcome::Unavailable
+                    | Outcome::Dropped(DropCause::Shutdown | DropCause::StoreFull) => {
+                        sleep(RETRY).await
+                    }
+                    outcome => break self.finish(owed, outcome),
                 }
-                // The route is ending: whoever finds it in the store next has it.
-                Err(error) if error.retry() == Retry::Pointless => {
-                    warn!(%error, "failed to dead-letter message, leaving it in the store");
-                }
-                // The route had stopped at it, and an operator let it go on.
-                Ok(_) | Err(_) => self.give_back(owed.afresh(), Instant::now()),
             }
-            // The route may give messages again.
+            // The address may take new messages again.
             self.wake();
         }
     }

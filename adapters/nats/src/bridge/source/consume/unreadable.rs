@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::client::{Api, Bound, Incoming, Unreadable, message};
+use crate::client::{Api, Bound, Incoming, Unreadable, consumer_state, message};
 
 /// Messages that are looked at, one request each.
 const LOOKED_AT: u64 = 512;
@@ -42,16 +41,11 @@ impl Suspicion {
 
 /// Delivered and unacknowledged messages that the library cannot read, each with an address for its acknowledgement.
 pub(super) async fn find(api: &Api, bound: &Bound) -> Vec<Result<Incoming, Unreadable>> {
-    let (stream, consumer) = (&bound.stream, &bound.name);
-    let info = api
-        .ask(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))
-        .await;
-    let Ok(info) = info else { return Vec::new() };
-    let place = |key: &str| {
-        let place = info.get(key).and_then(|it| it.get("stream_seq"));
-        place.and_then(Json::as_u64).unwrap_or(0)
+    let stream = &bound.stream;
+    let Ok(state) = consumer_state(api, bound).await else {
+        return Vec::new();
     };
-    let (first, last) = (place("ack_floor") + 1, place("delivered"));
+    let (first, last) = (state.ack_floor + 1, state.last_stream_seq);
     let mut found = Vec::new();
     for seq in first..=last.min(first + LOOKED_AT) {
         let kept = match message(api, stream, seq).await {
@@ -66,25 +60,7 @@ pub(super) async fn find(api: &Api, bound: &Bound) -> Vec<Result<Incoming, Unrea
             continue;
         }
         warn!(%stream, seq, "message with malformed headers caused a disconnect");
-        // Acknowledgements go by the place in the stream; the other numbers only inform.
-        let reply = format!("$JS.ACK.{stream}.{consumer}.1.{seq}.{seq}.0.0");
-        let reply = Some(reply.into());
-        let (subject, payload) = ((&*kept.subject).into(), kept.payload);
-        found.push(match kept.headers {
-            Ok(headers) => Ok(Incoming {
-                subject,
-                reply,
-                headers,
-                status: None,
-                payload,
-            }),
-            Err(why) => Err(Unreadable {
-                subject,
-                reply,
-                payload,
-                why,
-            }),
-        });
+        found.push(kept.into_delivery(bound.ack_subject(1, seq, seq)));
     }
     found
 }

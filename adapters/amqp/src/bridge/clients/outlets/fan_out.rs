@@ -1,0 +1,48 @@
+//! Copies the messages of a fan-out address to its receivers.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use weida_bridge::Outcome;
+
+use super::{BATCH, Outflow, lock};
+use crate::amqp10::ListenerMetrics;
+use crate::bridge::clients::owed::Owner;
+
+impl Outflow {
+    /// Copies each message to the receivers whose filter matches, until `stop`.
+    pub(crate) async fn copy(
+        self: Arc<Self>,
+        metrics: Arc<ListenerMetrics>,
+        stop: CancellationToken,
+    ) {
+        let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        loop {
+            let next = poll_fn(|cx| lock(&self.queue).sink.poll_recv_many(cx, &mut batch, BATCH));
+            if stop.run_until_cancelled(next).await.flatten().is_none() {
+                return;
+            }
+            for owed in batch.drain(..).filter_map(|delivery| self.accept(delivery)) {
+                let owed = Arc::new(owed);
+                let (mut copies, mut dropped) = (0, 0);
+                lock(&self.copies).retain(|receiver| {
+                    if receiver.matches(&owed.subject) {
+                        match receiver.put(&owed) {
+                            true => copies += 1,
+                            false => dropped += usize::from(!receiver.is_closed()),
+                        }
+                    }
+                    !receiver.is_closed()
+                });
+                metrics.copies_dropped.add(dropped as u64);
+                if let Owner::Route { id, .. } = owed.owner {
+                    outcomes.push((id, Outcome::Fanned { copies, dropped }));
+                }
+            }
+            self.completer.complete(outcomes.drain(..));
+            // Lets the connections send their copies before their queues overflow.
+            tokio::task::yield_now().await;
+        }
+    }
+}

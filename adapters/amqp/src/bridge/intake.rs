@@ -1,0 +1,158 @@
+//! Converts AMQP 1.0 deliveries to envelopes and pushes them to their route.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::{
+    AckTag, DeliveryClass, DropCause, Envelope, MetaNames, Principal, Route, SessionRef,
+    SourceHandle, Topic,
+};
+
+use super::message::{Crossing, ReplyTo};
+use super::names::AMQP;
+use crate::amqp10::codec::{Message, Value};
+use crate::amqp10::state::Delivery;
+use crate::metrics::Counter;
+
+/// The kind of peer that sends the messages.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    /// A client of a listener.
+    Client,
+    /// A broker that the operator configured.
+    #[cfg(feature = "amqp10")]
+    Broker {
+        /// Returns whether a reply to this address would reach a management node.
+        is_management: fn(&str) -> bool,
+    },
+}
+
+/// The settings with which one link's messages enter their route.
+pub(super) struct Intake<'a> {
+    pub(super) route: &'a Route,
+    pub(super) address: &'a str,
+    pub(super) text_body: bool,
+    pub(super) drop_meta: &'a MetaNames,
+    pub(super) session: &'a Arc<SessionRef>,
+    pub(super) origin: Origin,
+    pub(super) reserved_meta_removed: &'a Counter,
+    pub(super) meta_left_out: &'a Counter,
+}
+
+impl Intake<'_> {
+    /// Pushes a delivery to the route, after `finish` has changed its envelope. Returns where the
+    /// reply goes if it is a request.
+    pub(super) fn push(
+        &self,
+        source: &mut SourceHandle,
+        tag: AckTag,
+        delivery: &Delivery,
+        now: Instant,
+        finish: impl FnOnce(&mut Envelope),
+    ) -> Option<ReplyTo> {
+        let mut envelope = Envelope::new(Topic::new(&AMQP, ""), Bytes::new(), now);
+        envelope.at_most_once = delivery.settled;
+        envelope.redeliverable =
+            self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
+        envelope.session = Some(Arc::clone(self.session));
+        match self.convert(delivery, &mut envelope) {
+            Ok(reply_to) => {
+                finish(&mut envelope);
+                source.push(Some(tag), envelope);
+                reply_to
+            }
+            Err((cause, why)) => {
+                envelope.expires_at = None;
+                let reason = format!("address {:?}: {why}", self.address);
+                source.reject(Some(tag), envelope, cause, reason);
+                None
+            }
+        }
+    }
+
+    /// Fills `envelope`. After an error it holds as much of the message as could be read.
+    fn convert(
+        &self,
+        delivery: &Delivery,
+        envelope: &mut Envelope,
+    ) -> Result<Option<ReplyTo>, (DropCause, String)> {
+        let decoded = match delivery.format {
+            0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
+            format => Err(format!("unsupported message format {format}")),
+        };
+        let message = decoded.map_err(|error| {
+            envelope.payload = delivery.message.clone();
+            (
+                DropCause::BadPayload,
+                format!("cannot decode the message: {error}"),
+            )
+        })?;
+        let is_client = matches!(self.origin, Origin::Client);
+        let subject = message.properties.subject.as_deref();
+        let subject = subject.or_else(|| routing_key(&message).filter(|_| !is_client));
+        if let Some(subject) = subject {
+            envelope.topic = Topic::new(&AMQP, subject);
+        }
+        let labels = match (self.route.labels, is_client) {
+            (false, _) => Vec::new(),
+            (true, true) => {
+                let principal = self.session.principal.as_ref();
+                vec![
+                    ("gateway.principal", principal.map_or("", Principal::as_str)),
+                    ("amqp.container-id", &*self.session.foreign),
+                ]
+            }
+            (true, false) => {
+                let user = message.properties.user_id.as_deref();
+                let user = user.and_then(|user| std::str::from_utf8(user).ok());
+                Vec::from_iter(user.map(|user| ("amqp.user-id", user)))
+            }
+        };
+        let crossing = Crossing {
+            text_body: self.text_body,
+            labels: &labels,
+            drop_meta: self.drop_meta,
+            trusts_via: !is_client,
+        };
+        let left_out = crossing
+            .fill(&message, envelope)
+            .map_err(|error| (DropCause::MetaTooLarge, error.to_string()))?;
+        self.reserved_meta_removed.add(left_out.reserved);
+        self.meta_left_out.add(left_out.others);
+        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        if size > limit {
+            let why = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, why));
+        }
+        let reply_to = self
+            .route
+            .is_request
+            .then(|| ReplyTo::of(&message.properties))
+            .flatten();
+        #[cfg(feature = "amqp10")]
+        if let (Origin::Broker { is_management }, Some(reply_to)) = (self.origin, &reply_to)
+            && is_management(&reply_to.address)
+        {
+            let why = format!(
+                "the reply address {:?} is a management node",
+                reply_to.address
+            );
+            return Err((DropCause::BadName, why));
+        }
+        Ok(reply_to)
+    }
+}
+
+/// Returns the routing key of a message that RabbitMQ received from a 0-9-1 publisher.
+fn routing_key(message: &Message) -> Option<&str> {
+    let annotation = |name| {
+        message
+            .message_annotations
+            .get(name)
+            .and_then(Value::as_text)
+    };
+    // Behind the default exchange, the routing key is only the name of the queue.
+    annotation("x-exchange").filter(|exchange| !exchange.is_empty())?;
+    annotation("x-routing-key")
+}

@@ -1,0 +1,81 @@
+//! Converts a delivery to an AMQP message.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::{AckOn, Claim, DropCause, Envelope, Outcome, Refusal};
+
+use super::Sink;
+use crate::amqp091::{Channel, Properties};
+use crate::bridge::names::reserved_routing_keys;
+use crate::bridge::queue::properties::{Spelling, cc_keys};
+
+/// A message that is ready to publish.
+pub(super) struct Message {
+    pub(super) routing_key: String,
+    pub(super) properties: Properties,
+    pub(super) payload: Bytes,
+}
+
+impl Sink {
+    /// Returns the message for `envelope`, or the outcome and the reason if it has none.
+    pub(super) fn convert(
+        &self,
+        envelope: &Envelope,
+        now: Instant,
+    ) -> Result<Message, (Outcome, String)> {
+        let route = &self.config.route;
+        let (size, limit) = (envelope.payload.len(), route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        let reserved = reserved_routing_keys(&self.config.exchange);
+        let routing_key = route
+            .destination_name(envelope, &reserved)
+            .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let spelling = Spelling {
+            persistent: self.config.persistent,
+            allow_cc: self.config.allow_cc,
+        };
+        let (mut properties, left_out) = spelling.of_envelope(envelope, now);
+        cc_keys(&properties)
+            .try_for_each(|key| reserved.check(key, String::new))
+            .map_err(|error| {
+                (
+                    Outcome::Dropped(route.reject_reserved(&error)),
+                    error.to_string(),
+                )
+            })?;
+        if left_out > 0 {
+            self.metrics.meta_left_out.add(left_out);
+        }
+        // The broker would not store a transient message.
+        properties.persistent |= route.ack_on == AckOn::Stored;
+        // Returned messages are matched by ID. A resend has the same one, so consumers can detect it.
+        properties
+            .message_id
+            .get_or_insert_with(|| envelope.id.to_string().into());
+        properties.user_id.clone_from(&self.user_id);
+        Ok(Message {
+            routing_key,
+            properties,
+            payload: envelope.payload.clone(),
+        })
+    }
+}
+
+impl Message {
+    /// Checks that AMQP 0-9-1 can encode the properties on `channel`.
+    pub(super) fn check(&self, channel: &Channel) -> Result<(), (Outcome, String)> {
+        if let Some(name) = self.properties.unsendable() {
+            let reason = format!("header {:?} cannot be encoded in AMQP 0-9-1", Claim(name));
+            return Err((Outcome::Dropped(DropCause::BadPayload), reason));
+        }
+        if !channel.fits(&self.properties) {
+            let size = self.properties.frame_len();
+            let reason = format!("the headers have {size} bytes, which exceeds frame_max");
+            return Err((Outcome::Dropped(DropCause::MetaTooLarge), reason));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Decides when publishes must not be pipelined.
+//!
+//! When the broker closes the channel over one message, the unconfirmed ones before it have to be
+//! sent again. So that a run of such messages does not duplicate the others, the sink then sends
+//! one message at a time for a while, and rejects a denied routing key without sending it.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_bridge::Reason;
+
+/// The number of consecutive confirms after which pipelining resumes.
+const SERIAL_MESSAGES: usize = 256;
+/// How long a denied routing key is rejected without asking the broker again.
+const DENIAL_TTL: Duration = Duration::from_secs(1);
+/// The most denied routing keys that are remembered.
+const MAX_DENIED_KEYS: usize = 1024;
+
+/// How to send the next message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Pace {
+    Pipelined,
+    /// After all earlier messages are confirmed.
+    AfterConfirms,
+    /// Not at all: the broker has just denied its routing key, for this reason.
+    Denied(Reason),
+}
+
+/// What the broker has refused recently.
+#[derive(Debug, Default)]
+pub(super) struct Pacing {
+    /// The confirms that remain until pipelining resumes.
+    serial: usize,
+    denied: HashMap<String, (Instant, Reason)>,
+}
+
+impl Pacing {
+    pub(super) const fn is_serial(&self) -> bool {
+        self.serial > 0
+    }
+
+    pub(super) fn pace(&self, routing_key: &str, now: Instant) -> Pace {
+        match self.denied.get(routing_key) {
+            Some((at, reason)) if now < *at + DENIAL_TTL => Pace::Denied(reason.clone()),
+            Some(_) => Pace::AfterConfirms,
+            None if self.is_serial() => Pace::AfterConfirms,
+            None => Pace::Pipelined,
+        }
+    }
+
+    /// Sends one message at a time, at least until `in_flight` messages are through.
+    pub(super) fn slow_down(&mut self, in_flight: usize) {
+        self.serial = self.serial.max(SERIAL_MESSAGES).max(in_flight);
+    }
+
+    pub(super) fn on_confirmed(&mut self, routing_key: &str) {
+        self.serial = self.serial.saturating_sub(1);
+        if !self.denied.is_empty() {
+            self.denied.remove(routing_key);
+        }
+    }
+
+    /// Remembers a denied routing key. Returns `false` if it was known.
+    pub(super) fn on_denied(&mut self, routing_key: &str, reason: Reason, now: Instant) -> bool {
+        if self.denied.len() >= MAX_DENIED_KEYS {
+            self.denied.clear();
+        }
+        self.denied
+            .insert(routing_key.to_owned(), (now, reason))
+            .is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pipelining_resumes_after_a_run_of_confirms() {
+        let (mut pacing, now) = (Pacing::default(), Instant::now());
+        pacing.slow_down(3);
+        for _ in 0..SERIAL_MESSAGES {
+            assert_eq!(pacing.pace("a", now), Pace::AfterConfirms);
+            pacing.on_confirmed("a");
+        }
+        assert_eq!(pacing.pace("a", now), Pace::Pipelined);
+    }
+
+    #[test]
+    fn denied_key_is_tried_again_after_a_second() {
+        let (mut pacing, now) = (Pacing::default(), Instant::now());
+        assert!(pacing.on_denied("no", "why".into(), now));
+        assert_eq!(pacing.pace("no", now), Pace::Denied("why".into()));
+        assert_eq!(pacing.pace("ok", now), Pace::Pipelined);
+        assert_eq!(pacing.pace("no", now + DENIAL_TTL), Pace::AfterConfirms);
+        pacing.on_confirmed("no");
+        assert_eq!(pacing.pace("no", now), Pace::Pipelined);
+    }
+}

@@ -1,0 +1,259 @@
+//! The exchange sink on a real route.
+
+use std::task::{Context, Poll, Waker};
+
+use tokio::time::timeout;
+use weida_bridge::{AckAction, DropCause, Envelope, SourceHandle};
+
+use crate::broker::{BLOCKED, CHANNEL_CLOSE, Message, Peer, SELECT, UNBLOCKED};
+use crate::world::{A_WHILE, PATIENCE, World, message};
+
+pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
+    for (tag, envelope) in (0..).zip(envelopes) {
+        source.push(Some(tag), envelope);
+    }
+    let mut cx = Context::from_waker(Waker::noop());
+    let _: Poll<()> = source.poll_acks(&mut cx, &mut Vec::new());
+}
+
+pub(crate) async fn expect_acknowledged(source: &mut SourceHandle) {
+    let mut acks = Vec::new();
+    while source.outstanding() > 0 {
+        timeout(PATIENCE, source.acks(&mut acks)).await.unwrap();
+    }
+    let is_acknowledged = acks.iter().all(|ack| ack.action == AckAction::Acknowledge);
+    assert!(is_acknowledged, "{acks:?}");
+}
+
+fn numbers(count: usize) -> impl Iterator<Item = Envelope> {
+    (0..count).map(|number| message("a", &number.to_string()))
+}
+
+fn dead_letters(world: &World) -> Vec<(String, DropCause)> {
+    let letters = world.fabric.buried().into_iter();
+    let text = |letter: Envelope| String::from_utf8(letter.payload.to_vec()).unwrap();
+    letters
+        .map(|(letter, cause)| (text(letter), cause))
+        .collect()
+}
+
+/// Acts like RabbitMQ until the route has finished: closes the channel over each message for which
+/// `refuse` returns an error, and confirms the others when the client pauses. Returns the bodies
+/// that it accepted, including copies, and the number of channels that it closed.
+async fn serve(
+    peer: &mut Peer,
+    source: &mut SourceHandle,
+    refuse: impl Fn(&Message) -> Option<(u16, String)>,
+) -> (Vec<String>, usize) {
+    let (mut accepted, mut closed) = (Vec::new(), 0);
+    let broker = async {
+        let mut nth = 0;
+        loop {
+            let message = peer.message().await;
+            if let Some((code, text)) = refuse(&message) {
+                peer.close_with(CHANNEL_CLOSE, code, &text).await;
+                (nth, closed) = (0, closed + 1);
+                peer.expect(&[SELECT]).await;
+                continue;
+            }
+            nth += 1;
+            accepted.push(message.body);
+            if peer.is_idle().await {
+                peer.confirm(nth).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = expect_acknowledged(source) => {}
+        () = broker => {}
+    }
+    (accepted, closed)
+}
+
+/// Sends 100 messages with the routing key `key(number)`, of which `refuse` refuses every tenth.
+/// Checks what becomes of them, and returns the number of closed channels.
+async fn refuse_every_tenth(
+    key: fn(usize) -> String,
+    refuse: fn(&Message) -> (u16, String),
+    cause: DropCause,
+) -> usize {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    let body = |number: usize| format!("{number:02}{}", if number % 10 == 5 { "!" } else { "" });
+    push_all(
+        &mut source,
+        (0..100).map(|number| message(&key(number), &body(number))),
+    );
+    let refuse = |message: &Message| message.body.ends_with('!').then(|| refuse(message));
+    let (accepted, closed) = serve(&mut peer, &mut source, refuse).await;
+
+    let (bad, good): (Vec<_>, Vec<_>) = (0..100).map(body).partition(|body| body.ends_with('!'));
+    let copies = accepted.len() - good.len();
+    assert!(
+        copies <= 5,
+        "only those before the first refusal: {accepted:?}"
+    );
+    assert_eq!(accepted[copies..], good);
+    let expected: Vec<_> = bad.into_iter().map(|body| (body, cause)).collect();
+    assert_eq!(dead_letters(&world), expected);
+    assert_eq!(world.fabric.counters("r").indeterminate, 0);
+    world.end(peer).await;
+    closed
+}
+
+fn deny_topic(message: &Message) -> (u16, String) {
+    let key = &message.routing_key;
+    let text =
+        format!("ACCESS_REFUSED - write access to topic '{key}' in exchange 'events' refused");
+    (403, text)
+}
+
+#[tokio::test]
+async fn denied_routing_key_is_dead_lettered_without_asking_every_time() {
+    let key = |number| if number % 10 == 5 { "no" } else { "ok" }.to_owned();
+    let closed = refuse_every_tenth(key, deny_topic, DropCause::NotAuthorized).await;
+    assert!(closed < 10, "{closed}");
+}
+
+#[tokio::test]
+async fn many_denied_routing_keys_hold_up_no_other_message() {
+    let key = |number| format!("key.{number}");
+    assert_eq!(
+        refuse_every_tenth(key, deny_topic, DropCause::NotAuthorized).await,
+        10
+    );
+}
+
+#[tokio::test]
+async fn message_that_is_too_large_for_the_broker_is_found_by_its_size() {
+    let refuse = |_: &Message| {
+        (
+            406,
+            "message size 3 is larger than configured max size 2".to_owned(),
+        )
+    };
+    assert_eq!(
+        refuse_every_tenth(|_| "a".to_owned(), refuse, DropCause::TooLarge).await,
+        10
+    );
+}
+
+#[tokio::test]
+async fn message_that_the_error_does_not_identify_is_found_by_sending_it_alone() {
+    let refuse = |_: &Message| (406, "PRECONDITION_FAILED".to_owned());
+    let cause = DropCause::RefusedByDestination;
+    assert_eq!(
+        refuse_every_tenth(|_| "a".to_owned(), refuse, cause).await,
+        11
+    );
+}
+
+#[tokio::test]
+async fn missing_or_forbidden_exchange_is_waited_for() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    push_all(&mut source, numbers(3));
+    for (code, text) in [
+        (404, "no exchange 'events'"),
+        (403, "access to exchange 'events' refused"),
+    ] {
+        assert_eq!(peer.message().await.body, "0");
+        peer.close_with(CHANNEL_CLOSE, code, text).await;
+        world.expect_reason(text).await;
+        peer.expect(&[SELECT]).await;
+    }
+    assert_eq!(
+        serve(&mut peer, &mut source, |_| None).await.0,
+        ["0", "1", "2"]
+    );
+    assert_eq!(dead_letters(&world), []);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn nacked_messages_wait_and_keep_their_order() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    push_all(&mut source, numbers(3));
+    for _ in 0..3 {
+        peer.message().await;
+    }
+    peer.nack(3).await;
+    world.expect_reason("basic.nack").await;
+    // More refusals than a message has attempts.
+    let refusals = 4..24;
+    for nth in refusals.clone() {
+        assert_eq!(peer.message().await.body, "0");
+        peer.nack(nth).await;
+    }
+    for (nth, body) in (refusals.end..).zip(["0", "1", "2"]) {
+        assert_eq!(peer.message().await.body, body);
+        peer.confirm(nth).await;
+    }
+    expect_acknowledged(&mut source).await;
+    assert_eq!(dead_letters(&world), []);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn returned_message_waits_for_a_binding() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    push_all(&mut source, numbers(1));
+    let first = peer.message().await;
+    peer.give_back(&first).await;
+    peer.confirm(1).await;
+    world
+        .expect_reason("exchange \"events\" has no queue for routing key \"a\"")
+        .await;
+    assert_eq!(peer.message().await.body, "0");
+    peer.confirm(2).await;
+    expect_acknowledged(&mut source).await;
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn blocked_connection_gets_no_second_copy() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    push_all(&mut source, [message("a", "first")]);
+    peer.message().await;
+    peer.say(BLOCKED, b"\x0dlow on memory").await;
+    world
+        .expect_reason("broker \"b\" has blocked publishing: low on memory")
+        .await;
+    push_all(&mut source, [message("a", "second")]);
+    assert!(timeout(A_WHILE, peer.message()).await.is_err());
+    peer.say(UNBLOCKED, &[]).await;
+    assert_eq!(peer.message().await.body, "second");
+    peer.confirm(2).await;
+    expect_acknowledged(&mut source).await;
+    world.end(peer).await;
+}
+
+/// The frame would close the connection, which other routes share.
+#[tokio::test]
+async fn headers_larger_than_a_frame_are_dead_lettered() {
+    let (mut world, mut source) = World::with_sink(|broker| broker.frame_max = 8192).await;
+    let mut peer = world.peer().await;
+    let with_header = |body, size| {
+        let mut envelope = message("a", body);
+        envelope.meta.push("message-id", "1").unwrap();
+        envelope.meta.push("h", "x".repeat(size)).unwrap();
+        envelope
+    };
+    // The frame has 36 other bytes.
+    push_all(
+        &mut source,
+        [
+            with_header("large", 8192 - 35),
+            with_header("fits", 8192 - 36),
+        ],
+    );
+    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["fits"]);
+    assert_eq!(
+        dead_letters(&world),
+        [("large".to_owned(), DropCause::MetaTooLarge)]
+    );
+    world.end(peer).await;
+}

@@ -1,0 +1,624 @@
+//! The route engine.
+//!
+//! Each route has one [`Engine`]. It holds a state machine without I/O behind a mutex. Sources and
+//! the sink call into it once per batch, through their handles, and [`Engine::run`] drives its
+//! timers and its store. `docs/delivery.md` specifies the behaviour.
+//!
+//! An engine outlives configurations. A reload calls [`Engine::prepare`], gives the new handles to
+//! the adapters, and then calls [`Ends::activate`]. Messages in the route are not touched.
+
+mod breaker;
+mod counters;
+mod dedup;
+mod rate;
+pub(crate) mod request;
+mod settings;
+#[cfg(test)]
+mod simulation;
+pub(crate) mod state;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering as Atomic};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+
+pub use self::counters::{Causes, Counters};
+pub use self::rate::RateLimiter;
+use self::request::RequestService;
+pub use self::settings::{
+    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, Rate, RequestSettings,
+    RouteSettings, Unroutable,
+};
+pub use self::state::Status;
+use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
+pub use self::store::{
+    DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+};
+use crate::body::{StreamedBytes, Streaming};
+use crate::envelope::Envelope;
+use crate::metrics::{BreakerState, Histogram};
+use crate::outcome::{Outcome, Reason};
+use crate::route::RouteId;
+use crate::sink::{Delivery, SinkHandle};
+use crate::source::SourceHandle;
+
+/// How often [`Engine::finished`] checks the route.
+const FINISHED_POLL: Duration = Duration::from_millis(5);
+
+/// The state of an adapter's connection to the source or the destination of a route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectionState {
+    /// Messages can flow.
+    Connected,
+    /// The adapter is trying to connect.
+    Reconnecting(Reason),
+    /// The adapter cannot connect until something is changed. It keeps trying.
+    Failed(Reason),
+}
+
+/// Inspects and changes each message before it enters a route.
+pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
+    /// Applies the route's conditions and transformations.
+    ///
+    /// # Errors
+    /// Returns the outcome of a message that ends here, and the reason.
+    fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
+
+    /// Starts tracing a message, if it is sampled.
+    fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>>;
+}
+
+/// The trace of one message.
+pub trait Span: Send + Sync + fmt::Debug {
+    /// Ends the trace. `sent_at` is the time of the last attempt. The route is locked.
+    fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>);
+}
+
+/// The engine of one route. Clones refer to the same route.
+#[derive(Clone)]
+pub struct Engine(Arc<Inner>);
+
+struct Inner {
+    id: RouteId,
+    shared: Mutex<Shared>,
+    store: Option<Arc<dyn RouteStore>>,
+    streamed: Arc<StreamedBytes>,
+    epochs: AtomicU64,
+    /// Changes with `Shared::filter`, so that sources can cache the filter.
+    filter_version: AtomicU64,
+}
+
+/// The state machine, and the tasks that wait for it.
+pub(crate) struct Shared {
+    pub(crate) core: RouteCore,
+    filter: Option<Arc<dyn RouteFilter>>,
+    requests: Option<(RequestService, RequestSettings)>,
+    source_state: (ConnectionState, Instant),
+    /// Whether the route was paused by [`Ends::suspend`] and not by an operator.
+    resumes_on_activation: bool,
+    sources: Vec<Option<Waker>>,
+    /// The sink's task, and whether it wants messages.
+    sink: Option<(Waker, bool)>,
+    /// The task of a sink whose configuration is not active yet.
+    next_sink: Option<Waker>,
+    driver: Option<Waker>,
+    /// When the driver's timer fires.
+    armed: Option<Instant>,
+}
+
+impl Shared {
+    pub(crate) fn register_source(&mut self, id: SourceId, waker: &Waker) {
+        if self.sources.len() <= id {
+            self.sources.resize(id + 1, None);
+        }
+        match &mut self.sources[id] {
+            Some(known) => known.clone_from(waker),
+            empty @ None => *empty = Some(waker.clone()),
+        }
+    }
+
+    pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
+        self.core.remove_source(id, now);
+        if let Some(waker) = self.sources.get_mut(id) {
+            *waker = None;
+        }
+    }
+
+    fn close(&mut self, now: Instant) {
+        self.core.close(false, now);
+        // The service refers to the engine.
+        self.requests = None;
+    }
+
+    /// Returns the tasks that have something to do.
+    fn wakers(&mut self, now: Instant) -> SmallVec<[Waker; 4]> {
+        let mut wakers = SmallVec::new();
+        while let Some(id) = self.core.poll_notified() {
+            wakers.extend(self.sources.get_mut(id).and_then(Option::take));
+        }
+        let core = &self.core;
+        let has_work = |(_, wants): &mut (Waker, bool)| {
+            core.is_closed() || (*wants && core.has_deliveries(now))
+        };
+        wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
+        if self.driver.is_some() {
+            let timeout = core.poll_timeout(now);
+            let is_earlier = timeout.is_some_and(|at| self.armed.is_none_or(|armed| at < armed));
+            if is_earlier || core.has_store_requests() {
+                wakers.extend(self.driver.take());
+            }
+        }
+        wakers
+    }
+}
+
+impl Engine {
+    /// Creates an engine. It admits nothing until a configuration is activated.
+    #[must_use]
+    pub fn new(id: RouteId, store: Option<Arc<dyn RouteStore>>) -> Self {
+        let now = Instant::now();
+        let spool = store.as_ref().map(|store| store.recovered());
+        Self(Arc::new(Inner {
+            shared: Mutex::new(Shared {
+                core: RouteCore::new(id.clone(), spool, now),
+                filter: None,
+                requests: None,
+                source_state: (ConnectionState::Connected, now),
+                resumes_on_activation: false,
+                sources: Vec::new(),
+                sink: None,
+                next_sink: None,
+                driver: None,
+                armed: None,
+            }),
+            id,
+            store,
+            streamed: Arc::default(),
+            epochs: AtomicU64::new(0),
+            filter_version: AtomicU64::new(0),
+        }))
+    }
+
+    /// Returns the route's name.
+    #[must_use]
+    pub fn id(&self) -> &RouteId {
+        &self.0.id
+    }
+
+    /// Creates the ends for a configuration. Nothing changes until they are activated.
+    #[must_use]
+    pub fn prepare(&self, settings: RouteSettings) -> Ends {
+        let streamed = Arc::clone(&self.0.streamed);
+        let streaming = settings.streaming;
+        Ends(Arc::new(Epoch {
+            engine: self.clone(),
+            number: self.0.epochs.fetch_add(1, Atomic::Relaxed) + 1,
+            streaming: streaming.map(|(above, places)| Streaming::new(above, places, streamed)),
+            settings,
+            sink_taken: AtomicBool::new(false),
+            reported: AtomicBool::new(false),
+            states: Mutex::new((ConnectionState::Connected, SinkState::default())),
+        }))
+    }
+
+    /// Sets the filter that sources apply from their next message on.
+    pub fn set_filter(&self, filter: Arc<dyn RouteFilter>) {
+        self.lock().filter = Some(filter);
+        self.0.filter_version.fetch_add(1, Atomic::Release);
+    }
+
+    /// Drives the route's timers and store until `stop` is cancelled and the store's writes have
+    /// finished. Close the route before that.
+    pub async fn run(self, stop: CancellationToken) {
+        let mut calls = FuturesUnordered::new();
+        let mut timer = pin!(sleep_until(Instant::now()));
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopping = false;
+        let store = self.0.store.as_deref();
+        poll_fn(|cx| {
+            is_stopping = is_stopping || stopped.as_mut().poll(cx).is_ready();
+            let mut events = Vec::new();
+            while let Poll::Ready(Some(event)) = calls.poll_next_unpin(cx) {
+                events.push(event);
+            }
+            let mut requests = Vec::new();
+            let step = self.update(|shared, now| {
+                for event in events {
+                    shared.core.handle_store(event, now);
+                }
+                shared.core.handle_timeout(now);
+                shared.core.settle(now);
+                requests.extend(std::iter::from_fn(|| shared.core.poll_store()));
+                if let Some(store) = store {
+                    store.set_spooled_bytes(shared.core.spooled_bytes());
+                }
+                shared.armed = shared.core.poll_timeout(now);
+                shared.driver = Some(cx.waker().clone());
+                (shared.armed, shared.core.is_store_idle())
+            });
+            let mut again = !requests.is_empty();
+            let requests = requests.into_iter();
+            calls.extend(requests.filter_map(|request| Some(request.run(store?))));
+            match step {
+                Some((_, true)) if is_stopping && calls.is_empty() => return Poll::Ready(()),
+                Some((Some(at), _)) => {
+                    if timer.deadline() != at {
+                        timer.as_mut().reset(at);
+                    }
+                    again |= timer.as_mut().poll(cx).is_ready();
+                }
+                Some((None, _)) => {}
+                None => again = true,
+            }
+            if again {
+                cx.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Pauses or resumes the route, and returns whether that changed anything. A paused route
+    /// admits no messages and reads none from its spool, but delivers those in memory.
+    pub fn set_paused(&self, paused: bool) -> bool {
+        let changed = self.update(|shared, _| shared.core.set_paused(paused));
+        changed.unwrap_or(false)
+    }
+
+    /// Returns whether the route is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.lock().core.is_paused()
+    }
+
+    /// Returns whether the route has stopped at an undeliverable message.
+    #[must_use]
+    pub fn is_halted(&self) -> bool {
+        self.lock().core.is_halted()
+    }
+
+    /// Retries the message that the route has stopped at.
+    pub fn resume(&self) {
+        self.update(|shared, now| shared.core.resume(now));
+    }
+
+    /// Limits the number of messages in memory below the configured buffer, or lifts the limit.
+    pub fn set_memory_limit(&self, messages: Option<usize>) {
+        self.update(|shared, _| shared.core.set_memory_limit(messages));
+    }
+
+    /// Prepares for closing. The route stops reading its spool, and writes to it the undelivered
+    /// at-least-once messages that their sources would not send again.
+    pub fn drain(&self) {
+        self.update(|shared, _| shared.core.drain());
+    }
+
+    /// Closes the route. Spooled messages stay on disk, and the others return to their sources.
+    /// Activating a configuration opens it again.
+    pub fn close(&self) {
+        self.update(Shared::close);
+    }
+
+    /// Returns the number of messages that are neither finished nor at rest in the spool.
+    #[must_use]
+    pub fn unfinished(&self) -> usize {
+        self.lock().core.unfinished()
+    }
+
+    /// Waits until there are no [`unfinished`](Self::unfinished) messages.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn finished(&self) {
+        while self.unfinished() > 0 {
+            sleep(FINISHED_POLL).await;
+        }
+    }
+
+    /// Counts a message that ended before it reached a [`SourceHandle`].
+    pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
+        let now = Instant::now();
+        self.lock().core.discard(payload_bytes, outcome, now);
+    }
+
+    /// Returns the route's counters.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        let mut counters = self.lock().core.counters();
+        counters.received_bytes += self.0.streamed.received.load(Atomic::Relaxed);
+        counters.delivered_bytes += self.0.streamed.delivered.load(Atomic::Relaxed);
+        counters
+    }
+
+    /// Returns the times from receiving a message to acknowledging it.
+    #[must_use]
+    pub fn latency(&self) -> Histogram {
+        self.lock().core.histograms()[0].clone()
+    }
+
+    /// Returns the times that the sink took to complete a delivery.
+    #[must_use]
+    pub fn attempt_time(&self) -> Histogram {
+        self.lock().core.histograms()[1].clone()
+    }
+
+    /// Returns the route's state and the reason for it.
+    #[must_use]
+    pub fn status(&self, now: Instant) -> Status {
+        let shared = self.lock();
+        shared.core.status(&shared.source_state, now)
+    }
+
+    /// Returns when the oldest message in memory or in the spool arrived.
+    #[must_use]
+    pub fn oldest(&self) -> Option<Instant> {
+        self.lock().core.oldest()
+    }
+
+    /// Returns when the route last delivered a message.
+    #[must_use]
+    pub fn last_delivery(&self) -> Option<Instant> {
+        self.lock().core.last_delivery()
+    }
+
+    /// Returns the number of sources that wait for room.
+    #[must_use]
+    pub fn blocked_sources(&self) -> usize {
+        self.lock().core.blocked_sources()
+    }
+
+    /// Returns whether the sink is connected to its destination.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.lock().core.is_connected()
+    }
+
+    /// Returns the state of the circuit breaker, which is closed if there is none.
+    #[must_use]
+    pub fn breaker_state(&self) -> BreakerState {
+        self.lock().core.breaker_state()
+    }
+
+    pub(crate) fn refresh_filter(&self, cached: &mut (u64, Option<Arc<dyn RouteFilter>>)) {
+        let version = self.0.filter_version.load(Atomic::Acquire);
+        if cached.0 != version {
+            *cached = (version, self.lock().filter.clone());
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state machine, and wakes the tasks that then have something to do.
+    ///
+    /// If `change` panics, the messages in memory return to their sources or to the spool, the
+    /// route starts again, and the result is `None`.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Shared, Instant) -> T) -> Option<T> {
+        let mut shared = self.lock();
+        let now = Instant::now();
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            let result = change(&mut shared, now);
+            shared.core.settle(now);
+            result
+        }));
+        if result.is_err() {
+            error!(code = "RTE015", route = %self.0.id, "route engine panicked, restarting the route");
+            shared.core.close(true, now);
+        }
+        let wakers = shared.wakers(now);
+        drop(shared);
+        wakers.into_iter().for_each(Waker::wake);
+        result.ok()
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Engine").field(&self.0.id).finish()
+    }
+}
+
+/// The source and sink of one configuration of a route. Clones refer to the same ends.
+#[derive(Debug, Clone)]
+pub struct Ends(Arc<Epoch>);
+
+#[derive(Debug)]
+struct Epoch {
+    engine: Engine,
+    number: u64,
+    settings: RouteSettings,
+    streaming: Option<Streaming>,
+    sink_taken: AtomicBool,
+    reported: AtomicBool,
+    /// What the adapters have reported. It counts only while this configuration is active.
+    states: Mutex<(ConnectionState, SinkState)>,
+}
+
+/// One end of a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// Where messages come from.
+    Source,
+    /// Where messages go.
+    Sink,
+}
+
+impl Ends {
+    /// Returns the route's engine.
+    #[must_use]
+    pub fn engine(&self) -> &Engine {
+        &self.0.engine
+    }
+
+    /// Returns a new handle for a source.
+    #[must_use]
+    pub fn source(&self) -> SourceHandle {
+        SourceHandle::new(self.clone(), SourceOptions::default())
+    }
+
+    /// Returns a handle for messages that the route has seen before. They skip the filter, and are
+    /// admitted even while the route is paused or its dead-letter store is full.
+    #[must_use]
+    pub fn replay_source(&self) -> SourceHandle {
+        let options = SourceOptions {
+            replay: true,
+            ..SourceOptions::default()
+        };
+        SourceHandle::new(self.clone(), options)
+    }
+
+    /// Returns the handle for the sink, the first time that it is called.
+    #[must_use]
+    pub fn sink(&self) -> Option<SinkHandle> {
+        let taken = self.0.sink_taken.swap(true, Atomic::Relaxed);
+        (!taken).then(|| SinkHandle::new(self.clone()))
+    }
+
+    /// Makes this the route's configuration. The previous sink receives no more messages.
+    pub fn activate(&self) {
+        let (engine, settings) = (self.engine(), &self.0.settings);
+        let requests = settings.requests;
+        let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
+        let states = self.states();
+        let sinks = engine.update(|shared, now| {
+            shared.requests = requests;
+            if std::mem::take(&mut shared.resumes_on_activation) {
+                shared.core.set_paused(false);
+            }
+            shared.source_state = (states.0.clone(), now);
+            let sink = states.1.clone();
+            shared.core.reconfigure(self.epoch(), settings.clone(), sink, now);
+            let previous = shared.sink.take().map(|(waker, _)| waker);
+            [previous, shared.next_sink.take()]
+        });
+        sinks.into_iter().flatten().flatten().for_each(Waker::wake);
+    }
+
+    /// Returns whether this is the route's latest activated configuration.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.engine().lock().core.epoch() == self.epoch()
+    }
+
+    /// Pauses the route until another configuration is activated.
+    pub fn suspend(&self) {
+        self.engine().update(|shared, _| {
+            if shared.core.epoch() == self.epoch() && shared.core.set_paused(true) {
+                shared.resumes_on_activation = true;
+            }
+        });
+    }
+
+    /// Closes the route, unless another configuration has been activated since.
+    pub fn close(&self) {
+        self.engine().update(|shared, now| {
+            if shared.core.epoch() == self.epoch() {
+                shared.close(now);
+            }
+        });
+    }
+
+    /// Sets the state of an end's connection, as its handle would.
+    pub fn set_state(&self, end: End, state: ConnectionState) {
+        self.0.reported.store(true, Atomic::Relaxed);
+        if end == End::Sink {
+            return self.edit_sink(|sink| sink.connection = state);
+        }
+        let mut states = self.states();
+        let was_connected = states.0 == ConnectionState::Connected;
+        states.0 = state.clone();
+        let mut shared = self.engine().lock();
+        if shared.core.epoch() == self.epoch() {
+            shared.source_state.0 = state;
+            if was_connected {
+                shared.source_state.1 = Instant::now();
+            }
+        }
+    }
+
+    /// Returns the state of an end's connection.
+    #[must_use]
+    pub fn state(&self, end: End) -> ConnectionState {
+        match end {
+            End::Source => self.states().0.clone(),
+            End::Sink => self.states().1.connection.clone(),
+        }
+    }
+
+    /// Returns whether the state of either end has been set.
+    #[must_use]
+    pub fn has_reported(&self) -> bool {
+        self.0.reported.load(Atomic::Relaxed)
+    }
+
+    /// Returns the limits for streamed bodies, if the route accepts them.
+    #[must_use]
+    pub fn streaming(&self) -> Option<&Streaming> {
+        self.0.streaming.as_ref()
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.0.number
+    }
+
+    pub(crate) fn edit_sink(&self, edit: impl FnOnce(&mut SinkState)) {
+        let mut states = self.states();
+        let before = states.1.clone();
+        edit(&mut states.1);
+        if states.1 != before {
+            self.engine().update(|shared, now| {
+                if shared.core.epoch() == self.epoch() {
+                    shared.core.set_sink(states.1.clone(), now);
+                }
+            });
+        }
+    }
+
+    pub(crate) fn poll_take(
+        &self,
+        cx: &Context<'_>,
+        out: &mut Vec<Delivery>,
+        max: usize,
+    ) -> Poll<Option<usize>> {
+        let before = out.len();
+        let polled = self.engine().update(|shared, now| {
+            let active = shared.core.epoch();
+            if self.epoch() < active || (self.epoch() == active && shared.core.is_closed()) {
+                return Poll::Ready(None);
+            }
+            if self.epoch() > active {
+                shared.next_sink = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            shared.core.take(out, max, now);
+            if out.len() > before {
+                return Poll::Ready(Some(out.len() - before));
+            }
+            shared.sink = Some((cx.waker().clone(), max > 0));
+            Poll::Pending
+        });
+        polled.unwrap_or_else(|| {
+            out.truncate(before);
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+    }
+
+    fn states(&self) -> MutexGuard<'_, (ConnectionState, SinkState)> {
+        self.0.states.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,122 @@
+//! The counters of a route.
+
+use crate::metrics::RetryCause;
+use crate::outcome::{DropCause, Outcome};
+
+/// A snapshot of a route's counters. Every received message is in exactly one of the others:
+///
+/// ```text
+/// received = delivered + filtered + expired + requeued + dropped + dead_lettered
+///          + in_flight + queued
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Counters {
+    /// Messages that the route admitted, or found in its spool at startup.
+    pub received: u64,
+    /// Their payload bytes.
+    pub received_bytes: u64,
+    /// Messages that the destination accepted.
+    pub delivered: u64,
+    /// Their payload bytes.
+    pub delivered_bytes: u64,
+    /// Messages removed by a filter, as an echo or duplicate, or for having no subscriber.
+    pub filtered: u64,
+    /// Messages whose own lifetime ended.
+    pub expired: u64,
+    /// Messages returned to a source that will redeliver them.
+    pub requeued: u64,
+    /// Lost messages, by cause.
+    pub dropped: Causes,
+    /// Dead-lettered messages, by cause.
+    pub dead_lettered: Causes,
+    /// Messages at the sink.
+    pub in_flight: u64,
+    /// Messages that wait in memory or in the spool.
+    pub queued: u64,
+    /// Their payload bytes.
+    pub queued_bytes: u64,
+    /// The queued messages that are only in the spool.
+    pub spooled: u64,
+    /// Their payload bytes.
+    pub spooled_bytes: u64,
+    /// Attempts with an unknown outcome. A message can have several.
+    pub indeterminate: u64,
+    /// Resends of a message that may already have arrived.
+    pub duplicates_possible: u64,
+    /// Messages filtered because their ID had been delivered.
+    pub duplicates_suppressed: u64,
+    pub(super) retries: [u64; RetryCause::ALL.len()],
+}
+
+impl Counters {
+    /// Returns the received messages that no other counter includes. Anything but 0 is a bug.
+    #[must_use]
+    pub fn difference(&self) -> i64 {
+        let accounted = self.finished() + self.in_flight + self.queued;
+        self.received.wrapping_sub(accounted).cast_signed()
+    }
+
+    /// Returns the number of retries with this cause.
+    #[must_use]
+    pub const fn retries(&self, cause: RetryCause) -> u64 {
+        self.retries[cause as usize]
+    }
+
+    fn finished(&self) -> u64 {
+        let failed = self.dropped.total() + self.dead_lettered.total();
+        self.delivered + self.filtered + self.expired + self.requeued + failed
+    }
+
+    pub(super) const fn receive(&mut self, payload_bytes: usize) {
+        self.received += 1;
+        self.received_bytes += payload_bytes as u64;
+    }
+
+    /// Counts the final outcome of a message.
+    pub(super) fn finish(&mut self, payload_bytes: usize, outcome: &Outcome) {
+        let cause = match outcome {
+            Outcome::Receipt
+            | Outcome::Accepted
+            | Outcome::Stored
+            | Outcome::Processed
+            | Outcome::Reply(_)
+            | Outcome::Fanned { copies: 1.., .. } => {
+                self.delivered += 1;
+                self.delivered_bytes += payload_bytes as u64;
+                return;
+            }
+            Outcome::Filtered | Outcome::Fanned { dropped: 0, .. } => return self.filtered += 1,
+            Outcome::Expired => return self.expired += 1,
+            Outcome::Unavailable => return self.requeued += 1,
+            Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += 1,
+            Outcome::Fanned { .. } => DropCause::QueueFull,
+            Outcome::Refused(refusal) => refusal.cause(),
+            Outcome::Dropped(cause) => *cause,
+            Outcome::Indeterminate => DropCause::AttemptsExhausted,
+        };
+        self.dropped.0[cause.index()] += 1;
+    }
+}
+
+/// Counts by [`DropCause`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Causes([u64; DropCause::ALL.len()]);
+
+impl Causes {
+    /// Returns the count for one cause.
+    #[must_use]
+    pub const fn of(&self, cause: DropCause) -> u64 {
+        self.0[cause.index()]
+    }
+
+    /// Returns the sum over all causes.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    /// Iterates over all causes, including those with a count of 0.
+    pub fn iter(&self) -> impl Iterator<Item = (DropCause, u64)> + '_ {
+        DropCause::ALL.iter().copied().zip(self.0)
+    }
+}

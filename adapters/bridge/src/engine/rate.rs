@@ -1,0 +1,43 @@
+//! Rate limiting with the generic cell rate algorithm.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::settings::Rate;
+
+/// How late a permit may be used without lowering the rate. Timers are not exact.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
+
+/// A rate limit that several routes can share.
+///
+/// A route reserves one permit at a time, so routes that share a limiter take turns.
+#[derive(Debug)]
+pub struct RateLimiter {
+    interval: Duration,
+    burst: Duration,
+    /// When the next message would be sent at an even rate.
+    next: Mutex<Option<Instant>>,
+}
+
+impl RateLimiter {
+    /// Creates a limiter that allows a full burst at once.
+    #[must_use]
+    pub fn new(rate: Rate) -> Self {
+        let interval = Duration::from_secs(1) / rate.per_second.max(1);
+        Self {
+            interval,
+            burst: interval.saturating_mul(rate.burst.saturating_sub(1)),
+            next: Mutex::new(None),
+        }
+    }
+
+    /// Reserves a permit and returns when it may be used.
+    pub(super) fn reserve(&self, now: Instant) -> Instant {
+        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let even = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
+        *next = Some(even + self.interval);
+        now + even.saturating_duration_since(now).saturating_sub(self.burst)
+    }
+}

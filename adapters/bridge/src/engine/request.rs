@@ -1,0 +1,268 @@
+//! Request/reply routes.
+//!
+//! Requests are independent of each other, so each runs through a stack of tower's layers:
+//!
+//! ```text
+//! timeout -> concurrency limit -> retry -> attempt timeout -> Attempt -> sink
+//! ```
+//!
+//! An [`Attempt`] reaches the sink through the route's queue, which applies the rate limit and the
+//! circuit breaker but does not retry.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Sleep, sleep};
+use tower::retry::Policy;
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
+
+use super::settings::{RequestSettings, RouteSettings};
+use super::state::{Class, Offer, SourceId, action, classify};
+use super::{Ends, Engine};
+use crate::envelope::Envelope;
+use crate::fabric::BoxFuture;
+use crate::outcome::{DropCause, Outcome};
+use crate::source::Ack;
+
+pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
+
+#[derive(Debug)]
+pub(super) struct Request {
+    envelope: Arc<Envelope>,
+    deadline: tokio::time::Instant,
+    /// Attempts that may have reached the destination.
+    attempts: AtomicU32,
+    /// Whether an attempt was cancelled while the sink had it.
+    interrupted: AtomicBool,
+    /// Set by the source, to end the request unless it has reached the sink.
+    recalled: Arc<AtomicBool>,
+}
+
+pub(super) fn service(
+    engine: &Engine,
+    route: &RouteSettings,
+    settings: RequestSettings,
+) -> RequestService {
+    let engine = engine.clone();
+    let attempt_timeout = settings.attempt_timeout.filter(|_| settings.idempotent);
+    let attempts = ServiceBuilder::new()
+        .concurrency_limit(route.max_in_flight.max(1))
+        .retry(RetryPolicy {
+            engine: engine.clone(),
+            idempotent: settings.idempotent,
+            attempts_left: route.max_attempts,
+            backoff: route.backoff,
+        })
+        .timeout(attempt_timeout.unwrap_or(settings.timeout * 2))
+        .service_fn(move |request| attempt(engine.clone(), request));
+    // `oneshot` puts the wait for the concurrency limit inside the timeout.
+    let waits = service_fn(move |request| attempts.clone().oneshot(request));
+    BoxCloneSyncService::new(ServiceBuilder::new().timeout(settings.timeout).service(waits))
+}
+
+#[derive(Clone)]
+struct RetryPolicy {
+    engine: Engine,
+    idempotent: bool,
+    attempts_left: u32,
+    backoff: (Duration, Duration),
+}
+
+impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
+    type Future = Sleep;
+
+    fn retry(
+        &mut self,
+        request: &mut Arc<Request>,
+        result: &mut Result<Outcome, BoxError>,
+    ) -> Option<Sleep> {
+        let idempotent = self.idempotent && !request.envelope.at_most_once;
+        let class = result.as_ref().map_or(Class::Indeterminate, classify);
+        let again = match class {
+            _ if request.recalled.load(Relaxed) || self.engine.lock().core.is_closed() => false,
+            // It was never sent.
+            Class::Unavailable if matches!(result, Ok(Outcome::Unavailable)) => true,
+            Class::Unavailable => idempotent,
+            Class::Indeterminate => {
+                self.attempts_left = self.attempts_left.saturating_sub(1);
+                idempotent && self.attempts_left > 0
+            }
+            Class::Delivered | Class::Removed | Class::NoSubscriber | Class::Rejected(_) => false,
+        };
+        again.then(|| {
+            self.engine.lock().core.count_request_retry(class, result.is_err());
+            let wait = self.backoff.0;
+            self.backoff.0 = wait.saturating_mul(2).min(self.backoff.1);
+            sleep(wait)
+        })
+    }
+
+    fn clone_request(&mut self, request: &Arc<Request>) -> Option<Arc<Request>> {
+        Some(Arc::clone(request))
+    }
+}
+
+/// One attempt in the route's queue. Dropping it cancels the attempt.
+struct Attempt {
+    engine: Engine,
+    request: Arc<Request>,
+    id: (SourceId, usize),
+    finished: bool,
+}
+
+async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxError> {
+    let mut offer = Offer::shared(Some(0), Arc::clone(&request.envelope));
+    offer.deadline = Some(request.deadline);
+    let Some(id) = engine.update(|shared, now| shared.core.start_attempt(offer, now)) else {
+        return Ok(Outcome::Dropped(DropCause::Internal));
+    };
+    let mut attempt = Attempt {
+        engine,
+        request,
+        id,
+        finished: false,
+    };
+    let outcome = poll_fn(|cx| attempt.poll(cx)).await;
+    attempt.finished = true;
+    let was_sent = outcome != Outcome::Unavailable;
+    attempt.request.attempts.fetch_add(was_sent.into(), Relaxed);
+    Ok(outcome)
+}
+
+impl Attempt {
+    fn poll(&self, cx: &Context<'_>) -> Poll<Outcome> {
+        let mut shared = self.engine.lock();
+        let mut acks = Vec::new();
+        shared.core.poll_source(self.id.0, &mut acks, &mut Vec::new());
+        if let Some(ack) = acks.pop() {
+            return Poll::Ready(ack.outcome);
+        }
+        if self.request.recalled.load(Relaxed) && !shared.core.is_attempt_sent(self.id) {
+            return Poll::Ready(Outcome::Unavailable);
+        }
+        shared.register_source(self.id.0, cx.waker());
+        Poll::Pending
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        self.engine.update(|shared, now| {
+            if !self.finished && shared.core.is_attempt_sent(self.id) {
+                self.request.interrupted.store(true, Relaxed);
+            }
+            shared.core.cancel_attempt(self.id, now);
+            shared.remove_source(self.id.0, now);
+        });
+    }
+}
+
+/// The requests that one source has open.
+#[derive(Default)]
+pub(crate) struct OpenRequests {
+    /// The mutex only makes the handle `Sync`. It is never locked.
+    calls: std::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Ack>>>>,
+    recalled: Arc<AtomicBool>,
+}
+
+/// Counts a request when it ends, even if it is cancelled.
+struct OpenRequest {
+    engine: Engine,
+    offer: Offer,
+    outcome: Outcome,
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.engine.update(|shared, now| {
+            shared.core.finish_request(&self.offer, &self.outcome, now);
+        });
+    }
+}
+
+impl OpenRequests {
+    pub(crate) fn start(&mut self, ends: &Ends, mut offer: Offer) {
+        let (engine, recalled) = (ends.engine().clone(), Arc::clone(&self.recalled));
+        let service = engine.lock().requests.clone();
+        let (verdict, span) = (offer.verdict.take(), offer.span.take());
+        let cancelled = match offer.envelope.redeliverable {
+            true => Outcome::Unavailable,
+            false => Outcome::Dropped(DropCause::Expired),
+        };
+        let mut open = OpenRequest {
+            engine,
+            offer,
+            outcome: cancelled,
+        };
+        self.calls().push(Box::pin(async move {
+            let envelope = Arc::clone(&open.offer.envelope);
+            let at_most_once = envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
+            let mut attempts = 0;
+            let outcome = match (verdict, service) {
+                (Some(verdict), _) => verdict.0,
+                (None, None) => Outcome::Unavailable,
+                (None, Some((service, settings))) => {
+                    let request = Arc::new(Request {
+                        deadline: envelope.received_at + settings.timeout,
+                        envelope,
+                        attempts: AtomicU32::new(0),
+                        interrupted: AtomicBool::new(false),
+                        recalled,
+                    });
+                    let result = service.oneshot(Arc::clone(&request)).await;
+                    attempts = request.attempts.load(Relaxed);
+                    result.unwrap_or_else(|_timeout| {
+                        if at_most_once && request.interrupted.load(Relaxed) {
+                            Outcome::Indeterminate
+                        } else {
+                            Outcome::Dropped(DropCause::Expired)
+                        }
+                    })
+                }
+            };
+            if let Some(span) = span {
+                span.end(&outcome, attempts, None);
+            }
+            open.outcome = counted(&outcome);
+            let open = open;
+            Some(Ack {
+                tag: open.offer.tag?,
+                action: action(&outcome, at_most_once),
+                outcome,
+            })
+        }));
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) {
+        while let Poll::Ready(Some(ack)) = self.calls().poll_next_unpin(cx) {
+            out.extend(ack);
+        }
+    }
+
+    /// Ends the open requests that have not reached the sink, when they are next polled.
+    pub(crate) fn recall(&mut self) {
+        std::mem::take(&mut self.recalled).store(true, Relaxed);
+        let calls = std::mem::take(self.calls());
+        self.calls().extend(calls);
+    }
+
+    fn calls(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, Option<Ack>>> {
+        let calls = self.calls.get_mut();
+        calls.unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+/// Returns the outcome that a request is counted under.
+fn counted(outcome: &Outcome) -> Outcome {
+    match outcome {
+        Outcome::Reply(_) => Outcome::Receipt,
+        // A request without a responder has failed, unlike a publish without a subscriber.
+        outcome if outcome.reached_nobody() => Outcome::Dropped(DropCause::NoSubscriber),
+        outcome => outcome.clone(),
+    }
+}

@@ -1,0 +1,187 @@
+//! The settings of a route's engine. `docs/configuration.md` describes the keys behind them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::rate::RateLimiter;
+
+/// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
+#[derive(Debug, Clone)]
+pub struct RouteSettings {
+    /// Set on a request/reply route.
+    pub requests: Option<RequestSettings>,
+    /// Whether a message that may have arrived is dropped instead of resent.
+    pub at_most_once: bool,
+    /// The most messages in memory, besides those in flight.
+    pub buffer_messages: usize,
+    /// The most bytes in memory. One larger message is admitted when the route is empty.
+    pub buffer_bytes: usize,
+    /// The most messages at the sink.
+    pub max_in_flight: usize,
+    /// What happens to a message that finds the buffer full.
+    pub overflow: Overflow,
+    /// Whether the source is acknowledged only after the message is in the spool. Requires
+    /// [`Overflow::Spill`].
+    pub store_first: bool,
+    /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
+    /// from blocking others even if `overflow` is not [`Overflow::Spill`].
+    pub can_spool: bool,
+    /// Whether delivered messages are kept for replay.
+    pub remember: bool,
+    /// Which messages keep their order.
+    pub ordering: Ordering,
+    /// How long a one-way message may wait. Time does not count while the destination is
+    /// disconnected or takes no messages.
+    pub timeout: Option<Duration>,
+    /// How long the sink may be silent before the status says so.
+    pub silent_after: Duration,
+    /// The first and the longest wait between retries.
+    pub backoff: (Duration, Duration),
+    /// What happens to a message that has no subscriber.
+    pub on_unroutable: Unroutable,
+    /// Where a rejected message goes.
+    pub dead_letter: DeadLetterTarget,
+    /// Whether a message is refused when the dead-letter store is full. Otherwise the route waits.
+    pub refuse_when_dead_letters_full: bool,
+    /// The most connection losses that a message may be in flight for before it counts as poison.
+    /// The engine usually identifies a poison message after four.
+    pub max_attempts: u32,
+    /// The route's rate limit.
+    pub rate: Option<Rate>,
+    /// The rate limit that the route shares with its tenant's other routes.
+    pub tenant_rate: Option<Arc<RateLimiter>>,
+    /// The circuit breaker.
+    pub breaker: Option<BreakerSettings>,
+    /// Deduplication by an ID that the sender chose.
+    pub dedup: Option<DedupSettings>,
+    /// Bodies larger than `.0` bytes are streamed, at most `.1` at once.
+    pub streaming: Option<(usize, usize)>,
+    /// Whether every outcome is reported to the source without a retry, for tests of adapters.
+    pub pass_through: bool,
+}
+
+impl Default for RouteSettings {
+    fn default() -> Self {
+        Self {
+            requests: None,
+            at_most_once: false,
+            buffer_messages: 4096,
+            buffer_bytes: 16 << 20,
+            max_in_flight: 256,
+            overflow: Overflow::Block,
+            store_first: false,
+            can_spool: false,
+            remember: false,
+            ordering: Ordering::None,
+            timeout: None,
+            silent_after: Duration::from_secs(2),
+            backoff: (Duration::from_millis(50), Duration::from_secs(5)),
+            on_unroutable: Unroutable::Retry,
+            dead_letter: DeadLetterTarget::Discard,
+            refuse_when_dead_letters_full: false,
+            max_attempts: 16,
+            rate: None,
+            tenant_rate: None,
+            breaker: None,
+            dedup: None,
+            streaming: None,
+            pass_through: false,
+        }
+    }
+}
+
+/// The settings of a request/reply route. `max_in_flight` limits its concurrent requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestSettings {
+    /// How long a request may take, including waits and retries.
+    pub timeout: Duration,
+    /// Whether a request that may have been executed can be sent again.
+    pub idempotent: bool,
+    /// How long one attempt of an idempotent request may take.
+    pub attempt_timeout: Option<Duration>,
+}
+
+/// What happens to a message that finds the route full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Overflow {
+    /// It waits at the source.
+    Block,
+    /// It is refused.
+    Reject,
+    /// It is dropped.
+    DropNewest,
+    /// The oldest queued message is dropped.
+    DropOldest,
+    /// It is written to the spool, as is any message that is not delivered promptly.
+    Spill,
+}
+
+/// Which messages keep their order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Ordering {
+    /// Nothing is configured. Messages of one key keep their order if the sink preserves it.
+    #[default]
+    None,
+    /// Messages of one key keep their order, at the cost of a round trip each if necessary.
+    PerKey,
+    /// Like `PerKey`, with one key for all messages.
+    Total,
+}
+
+/// What happens to a message that has no subscriber.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unroutable {
+    /// It waits for a subscriber.
+    Retry,
+    /// It is dead-lettered.
+    DeadLetter,
+    /// It is dropped.
+    Drop,
+    /// It is counted as filtered, which is normal for publish/subscribe. A message that was spooled
+    /// or already sent to a subscriber waits instead.
+    Filter,
+}
+
+/// Where a rejected message goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeadLetterTarget {
+    /// To [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
+    Store,
+    /// Back to its source, as rejected. A message that no longer has a source goes to the store.
+    Source,
+    /// Nowhere. The route stops until an operator resumes it.
+    Stop,
+    /// Nowhere. It is counted as dropped, and its source is told.
+    Discard,
+}
+
+/// A rate limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rate {
+    /// Messages per second, at least 1.
+    pub per_second: u32,
+    /// Messages that may be sent at once after a pause, at least 1.
+    pub burst: u32,
+}
+
+/// The settings of a circuit breaker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BreakerSettings {
+    /// Consecutive failures that open the breaker.
+    pub failures: u32,
+    /// How long it stays open.
+    pub open_for: Duration,
+    /// Successful probes that close it.
+    pub probes: u32,
+}
+
+/// The settings for deduplication.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DedupSettings {
+    /// How long an ID is remembered.
+    pub window: Duration,
+    /// The most IDs that are remembered.
+    pub entries: usize,
+    /// The header that holds the ID.
+    pub header: Box<str>,
+}

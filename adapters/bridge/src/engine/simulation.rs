@@ -1,0 +1,67 @@
+//! A seeded simulation of the state machine in virtual time.
+//!
+//! A model queue feeds one route to model consumers, through a model store. The seed draws the
+//! route's settings and a sequence of faults. The invariants of `docs/delivery.md` are checked
+//! after every step, and then again while the faults are repaired.
+//!
+//! `WEIDA_SEED=n` replays one seed and prints its steps. `WEIDA_SEEDS=n` runs the first `n`.
+
+mod world;
+
+use std::time::Duration;
+
+use self::world::{Fault, Violation, World};
+
+const DEFAULT_SEEDS: u64 = 150;
+
+fn variable(name: &str) -> Option<u64> {
+    Some(std::env::var(name).ok()?.parse().expect("a number"))
+}
+
+fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
+    let mut world = World::new(seed, fault, variable("WEIDA_SEED").is_some());
+    for _ in 0..400 {
+        world.random_step()?;
+    }
+    // One consumer stays away for longer than every timer, and must not hold up the others.
+    world.repair(true);
+    world.run_until(Duration::from_secs(600), World::have_healthy_keys_finished)?;
+    world.repair(false);
+    world.run_until(Duration::from_secs(600), World::has_finished)?;
+    world.check_end()
+}
+
+#[test]
+fn route_keeps_the_delivery_contract_under_random_faults() {
+    let seeds = match variable("WEIDA_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..variable("WEIDA_SEEDS").unwrap_or(DEFAULT_SEEDS),
+    };
+    for seed in seeds {
+        if seed > 0 && seed % 50_000 == 0 {
+            eprintln!("{seed} seeds passed");
+        }
+        let result = std::panic::catch_unwind(|| simulate(seed, None));
+        let result = result.unwrap_or_else(|_| panic!("panic; replay with WEIDA_SEED={seed}"));
+        if let Err(violation) = result {
+            panic!("{violation:?}; replay with WEIDA_SEED={seed}");
+        }
+    }
+}
+
+#[test]
+fn simulation_detects_planted_faults() {
+    type IsExpected = fn(&Violation) -> bool;
+    let faults: [(Fault, IsExpected); 6] = [
+        (Fault::NoSubscriberCountsAsDelivered, |v| matches!(v, Violation::Lost(_))),
+        (Fault::AppendIsNotSynced, |v| matches!(v, Violation::Lost(_))),
+        (Fault::SpoolIsReadBackwards, |v| matches!(v, Violation::OutOfOrder(..))),
+        (Fault::SlowDeliveryIsResent, |v| matches!(v, Violation::Duplicate(_))),
+        (Fault::FullQueueCountsAsRejection, |v| matches!(v, Violation::DeadLetter(..))),
+        (Fault::WaitingKeyIsNeverParked, |v| matches!(v, Violation::Stalled(_))),
+    ];
+    for (fault, is_expected) in faults {
+        let mut violations = (0..DEFAULT_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
+        assert!(violations.any(|violation| is_expected(&violation)), "{fault:?} was not detected");
+    }
+}

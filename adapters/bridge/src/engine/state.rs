@@ -1,0 +1,527 @@
+//! The state machine of one route. It has no tasks, I/O or clock.
+//!
+//! ```text
+//!              .--> Spilling --> (spool) --.
+//!              |                           v
+//! backlog --> admit --------------------> Queued <--> InFlight --> finished
+//!              |                           |             |            ^
+//!              '---------------------------'-------------'--> DeadLettering
+//! ```
+//!
+//! Every admitted message gets a sequence number, and messages are sent in that order. They wait in
+//! one queue until their key needs special treatment, for example after a failure. The key then
+//! gets its own queue (see [`keys`]), so that it does not hold up other keys.
+
+mod admit;
+mod complete;
+mod dispatch;
+mod keys;
+mod spool;
+mod status;
+mod timers;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustc_hash::FxBuildHasher;
+use slab::Slab;
+use tokio::time::Instant;
+
+pub(crate) use self::complete::{Class, action, classify};
+use self::keys::{Keys, Queue};
+use self::spool::Spool;
+pub use self::status::Status;
+use self::timers::{Outage, RouteClock};
+use super::breaker::CircuitBreaker;
+use super::counters::Counters;
+use super::dedup::{DedupCache, DedupId};
+use super::rate::RateLimiter;
+use super::settings::{Ordering, RouteSettings};
+use super::store::{DeadLetter, SpoolContents};
+use super::{ConnectionState, Span};
+use crate::envelope::Envelope;
+use crate::metrics::Histogram;
+use crate::outcome::{Outcome, Reason};
+use crate::route::RouteId;
+use crate::source::{Ack, AckTag};
+
+/// Identifies a source within a route.
+pub(crate) type SourceId = usize;
+
+/// The memory that a message needs besides its payload, topic and headers.
+const ENTRY_OVERHEAD: usize = 512;
+
+/// The state of one route.
+#[derive(Debug)]
+pub(crate) struct RouteCore {
+    id: RouteId,
+    settings: RouteSettings,
+    /// Identifies the configuration, and so the sink, that is active. 0 before the first.
+    epoch: u64,
+    sink: SinkState,
+    phase: Phase,
+    paused: bool,
+    /// Whether an undeliverable message has stopped the route.
+    halted: bool,
+    /// A lower buffer size while memory is short.
+    memory_limit: Option<usize>,
+
+    sources: Slab<Source>,
+    /// Sources with a backlog, in the order of their turns.
+    blocked: VecDeque<SourceId>,
+    /// Sources that have something new to poll.
+    notified: Vec<SourceId>,
+
+    entries: Slab<Entry>,
+    /// The size of all entries.
+    bytes: usize,
+    next_seq: u64,
+    /// Queued messages, except those in the queue of their key.
+    ready: Queue,
+    keys: Keys,
+    in_flight: usize,
+    next_serial: u64,
+    /// Messages in flight at the sinks of earlier configurations, and until when they may be.
+    handover: Option<(usize, Instant)>,
+    /// Whether a suspected poison message is in flight alone.
+    isolating: bool,
+    /// Whether no message has been delivered since the last poison message.
+    after_poison: bool,
+    /// Requests that were admitted and have not finished.
+    open_requests: usize,
+    request_bytes: usize,
+
+    /// The entries in [`State::DeadLettering`], by sequence number.
+    letters: BTreeMap<u64, PendingLetter>,
+    /// When to try the dead letters that the store refused again.
+    letters_retry_at: Option<Instant>,
+    spool: Spool,
+
+    rate: Option<RateLimiter>,
+    permit: dispatch::Permit,
+    breaker: Option<CircuitBreaker>,
+    dedup: Option<DedupCache>,
+    clock: RouteClock,
+    outage: Outage,
+    next_tick: Option<Instant>,
+    /// Whether a queued message may have an expiry time or a timeout.
+    may_expire: bool,
+
+    counters: Counters,
+    latency: Histogram,
+    attempt_time: Histogram,
+    last_input: Option<Instant>,
+    last_delivery: Option<Instant>,
+    last_failure: Option<(Instant, Reason)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// The process is shutting down. The spool is no longer read.
+    Draining,
+    /// The route has no messages in memory and admits none.
+    Closed,
+}
+
+/// What a sink has reported about its destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SinkState {
+    pub(crate) connection: ConnectionState,
+    pub(crate) has_consumers: Option<bool>,
+    pub(crate) preserves_order: bool,
+}
+
+impl Default for SinkState {
+    fn default() -> Self {
+        Self {
+            connection: ConnectionState::Connected,
+            has_consumers: None,
+            preserves_order: true,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct SourceOptions {
+    /// See [`SourceHandle::set_parking`](crate::SourceHandle::set_parking).
+    pub(crate) parking: bool,
+    /// The source brings messages that the route has seen before. They skip the filter, and are
+    /// admitted even while the route is paused or its dead-letter store is full.
+    pub(crate) replay: bool,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    options: SourceOptions,
+    backlog: VecDeque<Offer>,
+    backlog_bytes: usize,
+    acks: Vec<Ack>,
+    /// Admitted requests that the handle has not started yet.
+    requests: Vec<Offer>,
+    /// The number of entries that refer to this source.
+    entries: usize,
+    notified: bool,
+}
+
+/// A message that the route has not admitted yet.
+#[derive(Debug)]
+pub(crate) struct Offer {
+    pub(crate) tag: Option<AckTag>,
+    pub(crate) envelope: Arc<Envelope>,
+    pub(crate) size: usize,
+    /// Set if the filter or the adapter has already decided the outcome.
+    pub(crate) verdict: Option<Box<(Outcome, Reason)>>,
+    pub(crate) span: Option<Box<dyn Span>>,
+    /// When a request times out.
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl Offer {
+    pub(crate) fn new(tag: Option<AckTag>, envelope: Envelope) -> Self {
+        Self::shared(tag, Arc::new(envelope))
+    }
+
+    pub(crate) fn shared(tag: Option<AckTag>, envelope: Arc<Envelope>) -> Self {
+        Self {
+            tag,
+            size: envelope.payload.len() + envelope.topic.as_str().len() + envelope.meta.bytes(),
+            envelope,
+            verdict: None,
+            span: None,
+            deadline: None,
+        }
+    }
+}
+
+/// A message in memory.
+#[derive(Debug)]
+struct Entry {
+    envelope: Arc<Envelope>,
+    seq: u64,
+    key: u64,
+    size: usize,
+    state: State,
+    row: Row,
+    /// The source that waits for the outcome.
+    source: Option<(SourceId, AckTag)>,
+    /// Whether the source will redeliver the message, so that it must not be retried.
+    recalled: bool,
+    /// Whether the destination has turned the message back before.
+    retried: bool,
+    /// Attempts that may have reached the destination.
+    attempts: u32,
+    /// Connection losses with this message in flight.
+    losses: u32,
+    admitted_at: Instant,
+    sent_at: Option<Instant>,
+    /// The reading of the route's clock at admission.
+    clock: Duration,
+    deadline: Option<Instant>,
+    span: Option<Box<dyn Span>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// Waiting to be written to the spool, behind all rows in it.
+    Spilling,
+    /// In `ready`, or in the queue of its key.
+    Queued,
+    /// At the sink.
+    InFlight {
+        serial: u64,
+        epoch: u64,
+        dedup_id: Option<DedupId>,
+    },
+    /// Waiting for the dead-letter store.
+    DeadLettering,
+}
+
+/// Whether a message has a row in the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Row {
+    None,
+    /// A write has been requested, or has failed and may have happened.
+    Pending,
+    Written,
+}
+
+#[derive(Debug)]
+struct PendingLetter {
+    index: usize,
+    letter: DeadLetter,
+    step: LetterStep,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LetterStep {
+    New,
+    Writing,
+    Refused,
+    /// Refused before, and being written again.
+    Rewriting,
+    /// The route has stopped at this message, which cannot be retried.
+    Halted,
+}
+
+impl RouteCore {
+    /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
+    pub(crate) fn new(id: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
+        let mut counters = Counters::default();
+        let found = spool.clone().unwrap_or_default();
+        (counters.received, counters.received_bytes) = (found.messages, found.bytes);
+        Self {
+            id,
+            settings: RouteSettings::default(),
+            epoch: 0,
+            sink: SinkState::default(),
+            phase: Phase::Closed,
+            paused: false,
+            halted: false,
+            memory_limit: None,
+            sources: Slab::new(),
+            blocked: VecDeque::new(),
+            notified: Vec::new(),
+            entries: Slab::new(),
+            bytes: 0,
+            next_seq: found.range.end,
+            ready: Queue::default(),
+            keys: Keys::default(),
+            in_flight: 0,
+            next_serial: 0,
+            handover: None,
+            isolating: false,
+            after_poison: false,
+            open_requests: 0,
+            request_bytes: 0,
+            letters: BTreeMap::new(),
+            letters_retry_at: None,
+            spool: Spool::new(spool, now),
+            rate: None,
+            permit: dispatch::Permit::None,
+            breaker: None,
+            dedup: None,
+            clock: RouteClock::new(now),
+            outage: Outage::default(),
+            next_tick: None,
+            may_expire: false,
+            counters,
+            latency: Histogram::default(),
+            attempt_time: Histogram::default(),
+            last_input: None,
+            last_delivery: None,
+            last_failure: None,
+        }
+    }
+
+    /// Activates a configuration and its sink. Messages in the route stay where they are.
+    pub(crate) fn reconfigure(
+        &mut self,
+        epoch: u64,
+        settings: RouteSettings,
+        sink: SinkState,
+        now: Instant,
+    ) {
+        let old = std::mem::replace(&mut self.settings, settings);
+        let new = &self.settings;
+        if old.rate != new.rate {
+            self.rate = new.rate.map(RateLimiter::new);
+            self.permit = dispatch::Permit::None;
+        }
+        if old.breaker != new.breaker {
+            self.breaker = new.breaker.map(CircuitBreaker::new);
+        }
+        if old.dedup != new.dedup {
+            self.dedup = new.dedup.clone().map(DedupCache::new);
+        }
+        self.may_expire |= new.timeout.is_some();
+        if new.dead_letter != super::DeadLetterTarget::Stop {
+            self.resume(now);
+        }
+        self.epoch = epoch;
+        self.phase = Phase::Running;
+        // To keep the order, the new sink waits for the outcomes of the old one.
+        self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
+        self.set_sink(sink, now);
+        self.retry_now(now);
+        self.notify_all();
+    }
+
+    pub(crate) fn set_sink(&mut self, sink: SinkState, now: Instant) {
+        self.advance_clock(now);
+        let was_connected = self.is_connected();
+        self.sink = sink;
+        if self.is_connected() != was_connected {
+            self.connection_changed(now);
+        }
+    }
+
+    /// Pauses or resumes admission, and returns whether that changed anything.
+    pub(crate) fn set_paused(&mut self, paused: bool) -> bool {
+        let changed = std::mem::replace(&mut self.paused, paused) != paused;
+        if changed {
+            self.notify_all();
+        }
+        changed
+    }
+
+    pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
+        self.memory_limit = messages;
+    }
+
+    /// Stops reading the spool, and writes to it the messages that a shutdown would lose.
+    pub(crate) fn drain(&mut self) {
+        if self.phase == Phase::Running {
+            self.phase = Phase::Draining;
+        }
+    }
+
+    /// Admits what fits and arms the timers. Call this after every other change.
+    pub(crate) fn settle(&mut self, now: Instant) {
+        if !self.blocked.is_empty() {
+            self.admit_backlogs(now);
+        }
+        if !self.spool.spilling.is_empty() {
+            self.promote_unwritten(now);
+        }
+        if self.next_tick.is_none() && self.needs_ticks() {
+            self.next_tick = Some(now + timers::TICK);
+        }
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) const fn set_dead_letter(&mut self, target: super::DeadLetterTarget) {
+        self.settings.dead_letter = target;
+    }
+
+    pub(crate) const fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub(crate) const fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    pub(crate) const fn is_halted(&self) -> bool {
+        self.halted
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.phase == Phase::Closed
+    }
+
+    /// Returns whether sources that read a queue should stop consuming.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.paused || self.outage.is_suspended() || self.is_closed()
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.sink.connection == ConnectionState::Connected
+    }
+
+    /// Returns the number of messages that closing the route would interrupt or lose.
+    pub(crate) fn unfinished(&self) -> usize {
+        let is_safe = |entry: &Entry| entry.row == Row::Written && entry.state == State::Queued;
+        let entries = self.entries.iter().filter(|(_, entry)| !is_safe(entry));
+        entries.count().max(self.open_requests)
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        let queued = self.entries.iter().map(|(_, entry)| entry);
+        let queued = queued.filter(|entry| !matches!(entry.state, State::InFlight { .. }));
+        let bytes: usize = queued.map(|entry| entry.envelope.payload.len()).sum();
+        let in_memory = self.entries.len().max(self.open_requests) - self.in_flight;
+        Counters {
+            in_flight: self.in_flight as u64,
+            queued: in_memory as u64 + self.spool.messages,
+            queued_bytes: bytes as u64 + self.spool.bytes,
+            spooled: self.spool.messages,
+            spooled_bytes: self.spool.bytes,
+            ..self.counters
+        }
+    }
+
+    pub(crate) const fn histograms(&self) -> [&Histogram; 2] {
+        [&self.latency, &self.attempt_time]
+    }
+
+    /// Returns the next source that has something new to poll.
+    pub(crate) fn poll_notified(&mut self) -> Option<SourceId> {
+        loop {
+            let id = self.notified.pop()?;
+            if let Some(source) = self.sources.get_mut(id)
+                && std::mem::take(&mut source.notified)
+            {
+                return Some(id);
+            }
+        }
+    }
+
+    fn notify(&mut self, id: SourceId) {
+        if !std::mem::replace(&mut self.sources[id].notified, true) {
+            self.notified.push(id);
+        }
+    }
+
+    fn notify_all(&mut self) {
+        for (id, source) in &mut self.sources {
+            source.notified = true;
+            self.notified.push(id);
+        }
+    }
+
+    fn key_of(&self, envelope: &Envelope) -> u64 {
+        match (self.settings.ordering, &envelope.ordering_key) {
+            (Ordering::Total, _) => 0,
+            (Ordering::None | Ordering::PerKey, Some(key)) => FxBuildHasher.hash_one(&**key),
+            (Ordering::None | Ordering::PerKey, None) => {
+                FxBuildHasher.hash_one(envelope.topic.as_str().as_bytes())
+            }
+        }
+    }
+
+    fn is_at_most_once(&self, envelope: &Envelope) -> bool {
+        self.settings.at_most_once || envelope.at_most_once
+    }
+
+    /// Adds an entry that is in no queue yet.
+    fn insert(&mut self, offer: Offer, source: Option<SourceId>, seq: u64, now: Instant) -> usize {
+        let source = source.zip(offer.tag);
+        if let Some((id, _)) = source {
+            self.sources[id].entries += 1;
+        }
+        let envelope = offer.envelope;
+        let deadline = offer.deadline.into_iter().chain(envelope.expires_at).min();
+        self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
+        let size = offer.size + ENTRY_OVERHEAD;
+        self.bytes += size;
+        self.entries.insert(Entry {
+            key: self.key_of(&envelope),
+            envelope,
+            seq,
+            size,
+            state: State::Queued,
+            row: Row::None,
+            source,
+            recalled: false,
+            retried: false,
+            attempts: 0,
+            losses: 0,
+            admitted_at: now,
+            sent_at: None,
+            clock: self.clock.elapsed,
+            deadline,
+            span: offer.span,
+        })
+    }
+
+    /// Returns the indices of the entries that satisfy `wanted`, oldest first.
+    fn select(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<usize> {
+        let entries = self.entries.iter().filter(|(_, entry)| wanted(entry));
+        let mut indices: Vec<_> = entries.map(|(index, _)| index).collect();
+        indices.sort_unstable_by_key(|index| self.entries[*index].seq);
+        indices
+    }
+}

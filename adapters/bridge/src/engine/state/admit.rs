@@ -1,0 +1,415 @@
+//! Sources, their backlogs, and admission into the route.
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+use super::{
+    Class, ENTRY_OVERHEAD, Entry, LetterStep, Offer, Phase, RouteCore, Row, Source, SourceId,
+    SourceOptions, State,
+};
+use crate::engine::settings::Overflow;
+use crate::metrics::RetryCause;
+use crate::outcome::{DropCause, Outcome, Refusal};
+use crate::source::{Ack, AckAction};
+
+/// What to do with the first message of a backlog.
+enum Admission {
+    /// Leave it in the backlog.
+    Wait,
+    /// Queue it in memory.
+    Queue,
+    /// Write it to the spool, because its key is parked or because the whole route spills.
+    Spill { whole_route: bool },
+    /// Finish it at once.
+    Finish(Outcome),
+}
+
+impl RouteCore {
+    pub(crate) fn add_source(&mut self, options: SourceOptions) -> SourceId {
+        self.sources.insert(Source {
+            options,
+            ..Source::default()
+        })
+    }
+
+    pub(crate) fn set_source_options(&mut self, id: SourceId, options: SourceOptions, now: Instant) {
+        self.sources[id].options = options;
+        self.admit_out_of_turn(id, now);
+    }
+
+    /// Removes a source and gives up its backlog. Its admitted messages go on.
+    pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
+        self.blocked.retain(|other| *other != id);
+        let source = self.sources.remove(id);
+        for offer in source.backlog {
+            if !offer.envelope.redeliverable {
+                let lost = Outcome::Dropped(self.backlog_loss());
+                self.discard(offer.envelope.payload.len(), &lost, now);
+            }
+        }
+        for offer in source.requests {
+            self.finish_request(&offer, &Outcome::Unavailable, now);
+        }
+        if source.entries > 0 {
+            for (_, entry) in &mut self.entries {
+                entry.source.take_if(|(source, _)| *source == id);
+            }
+        }
+    }
+
+    /// Moves `batch` to the end of a source's backlog, and admits what fits.
+    pub(crate) fn offer(&mut self, id: SourceId, batch: &mut VecDeque<Offer>, now: Instant) {
+        if batch.is_empty() {
+            return;
+        }
+        self.advance_clock(now);
+        self.last_input = Some(now);
+        let source = &mut self.sources[id];
+        source.backlog_bytes += batch.iter().map(|offer| offer.size).sum::<usize>();
+        if source.backlog.is_empty() {
+            std::mem::swap(&mut source.backlog, batch);
+            self.blocked.push_back(id);
+        } else {
+            source.backlog.append(batch);
+        }
+        self.admit_out_of_turn(id, now);
+        self.admit_backlogs(now);
+    }
+
+    /// Takes a source's acknowledgements and admitted requests, and returns its backlog.
+    pub(crate) fn poll_source(
+        &mut self,
+        id: SourceId,
+        acks: &mut Vec<Ack>,
+        requests: &mut Vec<Offer>,
+    ) -> (usize, usize) {
+        let source = &mut self.sources[id];
+        source.notified = false;
+        acks.append(&mut source.acks);
+        requests.append(&mut source.requests);
+        self.backlog(id)
+    }
+
+    /// Returns the number and the size of the messages in a source's backlog.
+    pub(crate) fn backlog(&self, id: SourceId) -> (usize, usize) {
+        let source = &self.sources[id];
+        (source.backlog.len(), source.backlog_bytes)
+    }
+
+    /// Counts a message that never became an entry.
+    pub(crate) fn discard(&mut self, payload_bytes: usize, outcome: &Outcome, now: Instant) {
+        self.last_input = Some(now);
+        self.counters.receive(payload_bytes);
+        self.counters.finish(payload_bytes, outcome);
+    }
+
+    /// Drops the at-most-once messages of a backlog, except the first `keep`.
+    pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
+        let at_most_once = self.settings.at_most_once;
+        let mut seen = 0;
+        let shed = self.remove_from_backlog(id, |offer| {
+            let may_drop = at_most_once || offer.envelope.at_most_once;
+            seen += usize::from(may_drop);
+            may_drop && seen > keep
+        });
+        let outcome = Outcome::Dropped(DropCause::QueueFull);
+        for offer in &shed {
+            self.discard(offer.envelope.payload.len(), &outcome, now);
+            self.report(id, offer, AckAction::Acknowledge, outcome.clone());
+        }
+        shed.len()
+    }
+
+    /// Returns to a source the messages that it can redeliver. `batch` holds those that it has not
+    /// offered yet.
+    pub(crate) fn recall(&mut self, id: SourceId, batch: &mut VecDeque<Offer>, now: Instant) {
+        let source = &mut self.sources[id];
+        if source.backlog.is_empty() {
+            self.blocked.push_back(id);
+        }
+        source.backlog_bytes += batch.iter().map(|offer| offer.size).sum::<usize>();
+        source.backlog.append(batch);
+
+        let is_recalled = |entry: &Entry| {
+            entry.envelope.redeliverable && entry.source.is_some_and(|(source, _)| source == id)
+        };
+        for index in self.select(is_recalled) {
+            let entry = &self.entries[index];
+            match entry.state {
+                State::Queued | State::DeadLettering if self.is_needed_as_probe(index) => {
+                    self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
+                }
+                // Later messages of its key may already have rows, and would overtake it.
+                State::Queued if entry.row == Row::Pending => {}
+                State::Queued => {
+                    self.dequeue(index, now);
+                    self.finish(index, Outcome::Unavailable, now);
+                }
+                State::InFlight { .. } => self.entries[index].recalled = entry.row == Row::None,
+                State::Spilling | State::DeadLettering => {}
+            }
+        }
+        for offer in self.remove_from_backlog(id, |offer| offer.envelope.redeliverable) {
+            self.report(id, &offer, AckAction::Requeue, Outcome::Unavailable);
+        }
+    }
+
+    /// Returns whether a route that is suspended for a stall needs to keep this message. Retrying
+    /// it is the only way to learn that the stall is over, and is worth a possible duplicate.
+    fn is_needed_as_probe(&self, index: usize) -> bool {
+        let entry = &self.entries[index];
+        let key = self.keys.states.get(&entry.key);
+        let is_first = key.is_some_and(|key| key.queue.front() == Some((entry.seq, index)));
+        self.outage.is_stalled() && (is_first || entry.state == State::DeadLettering)
+    }
+
+    fn remove_from_backlog(
+        &mut self,
+        id: SourceId,
+        mut remove: impl FnMut(&Offer) -> bool,
+    ) -> VecDeque<Offer> {
+        let source = &mut self.sources[id];
+        let backlog = std::mem::take(&mut source.backlog).into_iter();
+        let (removed, kept): (VecDeque<_>, _) = backlog.partition(|offer| remove(offer));
+        source.backlog = kept;
+        source.backlog_bytes -= removed.iter().map(|offer| offer.size).sum::<usize>();
+        if source.backlog.is_empty() {
+            self.blocked.retain(|other| *other != id);
+        }
+        self.notify(id);
+        removed
+    }
+
+    fn report(&mut self, id: SourceId, offer: &Offer, action: AckAction, outcome: Outcome) {
+        if let Some(tag) = offer.tag {
+            self.sources[id].acks.push(Ack {
+                tag,
+                action,
+                outcome,
+            });
+        }
+    }
+
+    fn backlog_loss(&self) -> DropCause {
+        match self.phase {
+            Phase::Running => DropCause::QueueFull,
+            Phase::Draining | Phase::Closed => DropCause::Shutdown,
+        }
+    }
+
+    /// Moves a source to the front of the line if it may be admitted when others are not.
+    fn admit_out_of_turn(&mut self, id: SourceId, now: Instant) {
+        let source = &self.sources[id];
+        if source.options != SourceOptions::default() && !source.backlog.is_empty() {
+            self.blocked.retain(|other| *other != id);
+            self.blocked.push_front(id);
+            self.admit_backlogs(now);
+        }
+    }
+
+    /// Admits messages until one has to wait. Sources take turns, one message each.
+    pub(super) fn admit_backlogs(&mut self, now: Instant) {
+        while let Some(&id) = self.blocked.front() {
+            let admission = self.admission(id, now);
+            if matches!(admission, Admission::Wait) {
+                return;
+            }
+            let source = &mut self.sources[id];
+            let Some(offer) = source.backlog.pop_front() else {
+                self.blocked.pop_front();
+                continue;
+            };
+            source.backlog_bytes -= offer.size;
+            if source.backlog.is_empty() {
+                self.blocked.pop_front();
+            } else if self.blocked.len() > 1 && source.options == SourceOptions::default() {
+                self.blocked.rotate_left(1);
+            }
+            self.notify(id);
+            self.admit(id, offer, admission, now);
+        }
+    }
+
+    fn admission(&mut self, id: SourceId, now: Instant) -> Admission {
+        let source = &self.sources[id];
+        let (options, Some(offer)) = (source.options, source.backlog.front()) else {
+            return Admission::Queue;
+        };
+        if self.epoch == 0 {
+            return Admission::Wait;
+        }
+        if self.phase == Phase::Closed {
+            return Admission::Finish(Outcome::Unavailable);
+        }
+        let can_spill = self.spool.exists && offer.envelope.body.is_none();
+        let parks = options.parking && self.settings.can_spool && can_spill;
+        let is_held = self.paused || self.halted || self.are_dead_letters_full();
+        let is_held = is_held && !options.replay;
+        if is_held && !parks {
+            return Admission::Wait;
+        }
+        let size = offer.size + ENTRY_OVERHEAD;
+        let has_room = self.has_room(size);
+        if offer.verdict.is_some() {
+            // It needs memory only while its dead letter is written.
+            let waits = self.letters.len() >= self.settings.max_in_flight.max(1);
+            return if waits { Admission::Wait } else { Admission::Queue };
+        }
+        let is_in_turn = self.spool.cursor == self.next_seq;
+        let spills = can_spill && self.settings.overflow == Overflow::Spill;
+        let is_parked = !self.keys.states.is_empty() && {
+            let key = self.keys.states.get(&self.key_of(&offer.envelope));
+            can_spill && key.is_some_and(|key| key.parked || !key.skipped.is_empty())
+        };
+        let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
+        let parks = parks && (is_held || !drops) && !self.is_at_most_once(&offer.envelope);
+        let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
+            || spills && self.settings.store_first
+            || is_parked;
+        if is_in_turn && has_room && !prefers_spool && !is_held {
+            return Admission::Queue;
+        }
+        if spills || parks || is_parked {
+            let fits = self.spool.has_room(size, self.settings.buffer_bytes);
+            let whole_route = spills || parks;
+            return if fits { Admission::Spill { whole_route } } else { Admission::Wait };
+        }
+        let overflow = self.settings.overflow;
+        match overflow {
+            _ if is_held || options.replay => Admission::Wait,
+            Overflow::Block | Overflow::Spill => Admission::Wait,
+            // A source that never waits does not wait for what an earlier configuration spooled.
+            _ if has_room => Admission::Queue,
+            Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
+            Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
+            Overflow::DropNewest | Overflow::DropOldest => {
+                Admission::Finish(Outcome::Dropped(DropCause::QueueFull))
+            }
+        }
+    }
+
+    fn admit(&mut self, id: SourceId, mut offer: Offer, admission: Admission, now: Instant) {
+        self.counters.receive(offer.envelope.payload.len());
+        let verdict = offer.verdict.take();
+        if self.settings.requests.is_some() {
+            match (admission, verdict) {
+                (Admission::Finish(outcome), _) => offer.verdict = Some(Box::new((outcome, "".into()))),
+                (Admission::Wait | Admission::Queue | Admission::Spill { .. }, verdict) => {
+                    offer.verdict = verdict;
+                }
+            }
+            self.open_requests += 1;
+            self.request_bytes += offer.size;
+            self.sources[id].requests.push(offer);
+            return;
+        }
+        let spills = matches!(admission, Admission::Spill { .. });
+        let seq = self.take_seq(spills);
+        let index = self.insert(offer, Some(id), seq, now);
+        match (admission, verdict) {
+            (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
+            (_, Some(verdict)) => self.end_unsent(index, verdict.0, verdict.1, now),
+            (Admission::Spill { whole_route }, None) => self.spill(index, whole_route),
+            (Admission::Queue | Admission::Wait, None) => {
+                self.spool.has_rowless = true;
+                self.enqueue(index, now);
+            }
+        }
+    }
+
+    fn take_seq(&mut self, spills: bool) -> u64 {
+        let seq = self.next_seq;
+        self.next_seq += 1;
+        if !spills && self.spool.cursor == seq {
+            self.spool.cursor = self.next_seq;
+        }
+        seq
+    }
+
+    /// Returns how many more messages fit into memory.
+    pub(super) fn room(&self) -> usize {
+        let settings = &self.settings;
+        let limit = settings.buffer_messages.saturating_add(settings.max_in_flight);
+        let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
+        let used = self.entries.len() - self.spool.spilling.len();
+        limit.saturating_sub(used.max(self.open_requests))
+    }
+
+    pub(super) fn has_room(&self, size: usize) -> bool {
+        let bytes = (self.bytes - self.spool.spilling_bytes).max(self.request_bytes);
+        self.room() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
+    }
+
+    /// Drops the oldest queued messages until `size` fits, and returns whether it does.
+    fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
+        while !self.has_room(size) && self.settings.requests.is_none() {
+            let waiting = self.keys.states.values().filter_map(|key| key.queue.front());
+            let Some((_, index)) = waiting.chain(self.ready.front()).min() else {
+                break;
+            };
+            self.dequeue(index, now);
+            self.finish(index, Outcome::Dropped(DropCause::QueueFull), now);
+        }
+        self.has_room(size)
+    }
+
+    pub(super) fn are_dead_letters_full(&self) -> bool {
+        let is_refused = |step| matches!(step, LetterStep::Refused | LetterStep::Rewriting);
+        !self.letters.is_empty() && self.letters.values().any(|letter| is_refused(letter.step))
+    }
+
+    /// Queues one attempt of an admitted request. The returned source receives its outcome.
+    pub(crate) fn start_attempt(&mut self, mut offer: Offer, now: Instant) -> (SourceId, usize) {
+        let id = self.add_source(SourceOptions::default());
+        let (seq, verdict) = (self.take_seq(false), offer.verdict.take());
+        let index = self.insert(offer, Some(id), seq, now);
+        match verdict {
+            Some(verdict) => self.end_unsent(index, verdict.0, verdict.1, now),
+            None if self.is_closed() => self.finish(index, Outcome::Unavailable, now),
+            None => self.enqueue(index, now),
+        }
+        (id, index)
+    }
+
+    /// Returns whether an unfinished attempt has reached the sink.
+    pub(crate) fn is_attempt_sent(&self, (id, index): (SourceId, usize)) -> bool {
+        self.sources[id].entries == 0 || self.entries[index].state != State::Queued
+    }
+
+    /// Ends an attempt, whether or not it has finished. The caller then removes its source.
+    pub(crate) fn cancel_attempt(&mut self, (id, index): (SourceId, usize), now: Instant) {
+        if self.sources[id].entries == 0 {
+            return;
+        }
+        match self.entries[index].state {
+            State::Queued => self.dequeue(index, now),
+            State::InFlight { .. } => self.leave_sink(index, false, now),
+            State::Spilling | State::DeadLettering => return,
+        }
+        let key = self.entries[index].key;
+        self.finish(index, Outcome::Unavailable, now);
+        self.refresh_key(key, now);
+    }
+
+    pub(crate) fn count_request_retry(&mut self, class: Class, timed_out: bool) {
+        let is_unknown = class == Class::Indeterminate;
+        let cause = match (is_unknown, timed_out) {
+            (_, true) => RetryCause::Timeout,
+            (true, false) => RetryCause::Disconnected,
+            (false, false) => RetryCause::Refused,
+        };
+        self.counters.retries[cause as usize] += 1;
+        self.counters.duplicates_possible += u64::from(is_unknown);
+        self.counters.indeterminate += u64::from(timed_out);
+    }
+
+    /// Counts the outcome of an admitted request.
+    pub(crate) fn finish_request(&mut self, offer: &Offer, outcome: &Outcome, now: Instant) {
+        self.open_requests -= 1;
+        self.request_bytes -= offer.size;
+        self.counters.finish(offer.envelope.payload.len(), outcome);
+        let took = now.saturating_duration_since(offer.envelope.received_at);
+        self.latency.record_many(took, 1);
+    }
+}

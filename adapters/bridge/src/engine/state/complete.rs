@@ -1,0 +1,580 @@
+//! What happens after an outcome: acknowledge, retry or dead-letter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{error, warn};
+
+use super::keys::{Keys, Queue, Wait, WaitCause};
+use super::{Entry, LetterStep, PendingLetter, Phase, RouteCore, Row, State};
+use crate::engine::settings::{DeadLetterTarget, Unroutable};
+use crate::engine::store::{DeadLetter, StoreUnavailable};
+use crate::metrics::RetryCause;
+use crate::outcome::{DropCause, Outcome, Reason, Refusal};
+use crate::sink::DeliveryId;
+use crate::source::{Ack, AckAction};
+
+/// A message that was in flight at this many connection losses is sent alone.
+pub(super) const SUSPECT_AFTER: u32 = 2;
+/// A message that is alone in flight at this loss is poison.
+const POISON_AFTER: u32 = 4;
+/// The same while nothing has been delivered since the last poison message, when a broken link is
+/// the more likely cause.
+const POISON_AGAIN_AFTER: u32 = 8;
+/// How long a key sends one message at a time after its destination was full.
+const CAUTION: Duration = Duration::from_secs(5);
+/// How long to wait before asking a full dead-letter store again.
+const LETTER_RETRY: Duration = Duration::from_millis(250);
+
+/// The results of rule 2 in `docs/delivery.md`, and the two outcomes that are not failures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    Delivered,
+    Removed,
+    Unavailable,
+    NoSubscriber,
+    Rejected(DropCause),
+    Indeterminate,
+}
+
+pub(crate) const fn classify(outcome: &Outcome) -> Class {
+    match outcome {
+        Outcome::Receipt
+        | Outcome::Accepted
+        | Outcome::Stored
+        | Outcome::Processed
+        | Outcome::Reply(_)
+        | Outcome::Fanned { copies: 1.., .. } => Class::Delivered,
+        Outcome::Filtered | Outcome::Expired | Outcome::DeadLettered(_) => Class::Removed,
+        Outcome::Unavailable
+        | Outcome::Fanned { dropped: 1.., .. }
+        | Outcome::Dropped(DropCause::Shutdown)
+        | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_) | Refusal::RateLimited) => {
+            Class::Unavailable
+        }
+        Outcome::Fanned { .. }
+        | Outcome::Dropped(DropCause::NoSubscriber | DropCause::Unroutable)
+        | Outcome::Refused(Refusal::UnknownEndpoint) => Class::NoSubscriber,
+        Outcome::Refused(
+            refusal @ (Refusal::Rejected
+            | Refusal::Unsupported
+            | Refusal::NotAuthorized
+            | Refusal::TooLarge
+            | Refusal::BadName),
+        ) => Class::Rejected(refusal.cause()),
+        Outcome::Dropped(cause) => Class::Rejected(*cause),
+        Outcome::Indeterminate => Class::Indeterminate,
+    }
+}
+
+/// The table from a final outcome to what the source does (rule 1).
+pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
+    match outcome {
+        Outcome::Receipt
+        | Outcome::Accepted
+        | Outcome::Stored
+        | Outcome::Processed
+        | Outcome::Reply(_)
+        | Outcome::Fanned { .. }
+        | Outcome::Filtered
+        | Outcome::DeadLettered(_) => AckAction::Acknowledge,
+        Outcome::Refused(_) | Outcome::Expired => AckAction::Reject,
+        Outcome::Indeterminate if at_most_once => AckAction::Acknowledge,
+        Outcome::Unavailable | Outcome::Indeterminate => AckAction::Requeue,
+        Outcome::Dropped(cause) => match cause {
+            // A drop policy that the operator configured.
+            DropCause::QueueFull
+            | DropCause::RateLimited
+            | DropCause::NoSubscriber
+            | DropCause::Qos0Disconnected => AckAction::Acknowledge,
+            DropCause::Shutdown => AckAction::Requeue,
+            DropCause::TooLarge
+            | DropCause::BadName
+            | DropCause::NameTooLong
+            | DropCause::BadPayload
+            | DropCause::Unroutable
+            | DropCause::RefusedByDestination
+            | DropCause::NotAuthorized
+            | DropCause::Expired
+            | DropCause::AttemptsExhausted
+            | DropCause::Loop
+            | DropCause::MetaTooLarge
+            | DropCause::StoreFull
+            | DropCause::Internal => AckAction::Reject,
+        },
+    }
+}
+
+impl RouteCore {
+    pub(crate) fn is_pending(&self, id: DeliveryId) -> bool {
+        let state = self.entries.get(id.index).map(|entry| entry.state);
+        matches!(state, Some(State::InFlight { serial, .. }) if serial == id.serial)
+    }
+
+    /// Handles the sink's outcome for a delivery.
+    pub(crate) fn complete(
+        &mut self,
+        id: DeliveryId,
+        outcome: Outcome,
+        reason: Option<Reason>,
+        now: Instant,
+    ) {
+        if !self.is_pending(id) {
+            return;
+        }
+        let (index, class) = (id.index, classify(&outcome));
+        let (key, was_alone) = (self.entries[index].key, self.isolating);
+        self.advance_clock(now);
+        self.clock.sink_active(now);
+        self.leave_sink(index, class == Class::Delivered, now);
+        if let Some(breaker) = &mut self.breaker {
+            breaker.record(matches!(class, Class::Unavailable | Class::Indeterminate), now);
+        }
+        let entry = &mut self.entries[index];
+        let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
+        self.attempt_time.record_many(took, 1);
+        entry.attempts += u32::from(!matches!(class, Class::Unavailable | Class::NoSubscriber));
+        let reason = || reason.unwrap_or_else(|| describe(&outcome));
+        match class {
+            Class::Delivered => {
+                self.last_delivery = Some(now);
+                self.after_poison = false;
+                self.note_progress();
+                self.end_wait(key);
+                if self.settings.remember {
+                    let envelope = Arc::clone(&self.entries[index].envelope);
+                    self.spool.remember(envelope);
+                }
+                self.finish(index, outcome, now);
+            }
+            Class::Removed => self.finish(index, outcome, now),
+            Class::Rejected(cause) => {
+                let reason = reason();
+                self.end_wait(key);
+                self.reject(index, outcome, cause, reason, now);
+            }
+            Class::Unavailable | Class::NoSubscriber | Class::Indeterminate => {
+                let reason = reason();
+                self.counters.indeterminate += u64::from(class == Class::Indeterminate);
+                self.handle_failure(index, outcome, reason, was_alone, now);
+            }
+        }
+        if !self.keys.states.is_empty() {
+            self.refresh_key(key, now);
+        }
+    }
+
+    /// Takes back the deliveries of the sinks up to `epoch`. They may have arrived, but they did
+    /// not cause the sink to end.
+    pub(crate) fn abandon_deliveries(&mut self, up_to: u64, now: Instant) {
+        let is_abandoned =
+            |entry: &Entry| matches!(entry.state, State::InFlight { epoch, .. } if epoch <= up_to);
+        // The handle of a configuration that was never activated has no deliveries.
+        if up_to > self.epoch {
+            return;
+        }
+        for index in self.select(is_abandoned) {
+            let key = self.entries[index].key;
+            self.leave_sink(index, false, now);
+            self.counters.indeterminate += 1;
+            self.entries[index].attempts += 1;
+            if self.is_final(index, Class::Indeterminate) {
+                self.finish(index, Outcome::Indeterminate, now);
+            } else {
+                self.retry(index, None, now);
+            }
+            self.refresh_key(key, now);
+        }
+    }
+
+    /// Does the bookkeeping for an entry that is no longer in flight. The caller moves it on and
+    /// refreshes its key.
+    pub(super) fn leave_sink(&mut self, index: usize, delivered: bool, now: Instant) {
+        let entry = &mut self.entries[index];
+        let State::InFlight {
+            epoch, dedup_id, ..
+        } = std::mem::replace(&mut entry.state, State::Queued)
+        else {
+            return;
+        };
+        self.in_flight -= 1;
+        self.isolating = false;
+        if let Some(state) = self.keys.states.get_mut(&entry.key) {
+            state.in_flight = state.in_flight.saturating_sub(1);
+        }
+        if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
+            dedup.completed(id, delivered, now);
+        }
+        if epoch != self.epoch {
+            let remaining = |(left, until): (usize, _)| (left > 1).then(|| (left - 1, until));
+            self.handover = self.handover.and_then(remaining);
+        }
+    }
+
+    /// Ends a key's wait, unless the answer was to a message sent before the failure.
+    fn end_wait(&mut self, key: u64) {
+        if let Some(state) = self.keys.states.get_mut(&key)
+            && !state.settling
+        {
+            state.wait = None;
+            state.parked = false;
+        }
+    }
+
+    /// Returns whether a failure ends a message that would otherwise be retried.
+    fn is_final(&self, index: usize, class: Class) -> bool {
+        let envelope = &self.entries[index].envelope;
+        self.settings.pass_through
+            || self.settings.requests.is_some()
+            || envelope.body.as_ref().is_some_and(|body| body.is_taken())
+            || (class == Class::Indeterminate && self.is_at_most_once(envelope))
+    }
+
+    fn handle_failure(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Reason,
+        was_alone: bool,
+        now: Instant,
+    ) {
+        let class = classify(&outcome);
+        let entry = &self.entries[index];
+        // A fan-out never waits for one slow subscriber if the message may be lost.
+        let is_lost = matches!(outcome, Outcome::Fanned { dropped: 1.., .. })
+            && self.is_at_most_once(&entry.envelope);
+        if is_lost || self.is_final(index, class) {
+            if self.settings.requests.is_some() && class == Class::NoSubscriber {
+                self.note_failure(reason, now);
+            }
+            return self.finish(index, outcome, now);
+        }
+        let cause = match class {
+            Class::NoSubscriber => {
+                let is_owed = entry.row != Row::None || entry.retried;
+                let is_owed = is_owed && !self.is_at_most_once(&entry.envelope);
+                let outcome = match self.settings.on_unroutable {
+                    Unroutable::Retry => None,
+                    Unroutable::Filter if is_owed => None,
+                    Unroutable::Filter => Some(Outcome::Fanned {
+                        copies: 0,
+                        dropped: 0,
+                    }),
+                    Unroutable::Drop => Some(Outcome::Dropped(DropCause::NoSubscriber)),
+                    Unroutable::DeadLetter => {
+                        self.end_wait(entry.key);
+                        return self.reject(index, outcome, DropCause::Unroutable, reason, now);
+                    }
+                };
+                if let Some(outcome) = outcome {
+                    self.end_wait(entry.key);
+                    return self.finish(index, outcome, now);
+                }
+                WaitCause::NoSubscriber
+            }
+            Class::Indeterminate => {
+                let limit = if self.after_poison { POISON_AGAIN_AFTER } else { POISON_AFTER };
+                let entry = &mut self.entries[index];
+                entry.losses += 1;
+                if was_alone && entry.losses >= limit.min(self.settings.max_attempts) {
+                    let cause = DropCause::AttemptsExhausted;
+                    let reason = format!(
+                        "the connection ended {} times with this message in flight: {reason}",
+                        entry.losses
+                    );
+                    self.after_poison = true;
+                    return self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
+                }
+                WaitCause::ConnectionLost
+            }
+            Class::Unavailable | Class::Delivered | Class::Removed | Class::Rejected(_) => {
+                WaitCause::Unavailable
+            }
+        };
+        self.retry(index, Some((cause, reason)), now);
+    }
+
+    /// Puts a message back in front of the later ones of its key.
+    fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
+        let entry = &mut self.entries[index];
+        if entry.recalled {
+            return self.finish(index, Outcome::Unavailable, now);
+        }
+        entry.retried = true;
+        let (key, seq, losses) = (entry.key, entry.seq, entry.losses);
+        let (backoff, is_connected) = (self.settings.backoff, self.is_connected());
+        let state = self.key_state(key);
+        let is_first_failure = !std::mem::replace(&mut state.settling, true);
+        state.queue.insert(seq, index);
+        let retry_cause = match &wait {
+            Some((WaitCause::Unavailable | WaitCause::NoSubscriber, _)) => RetryCause::Refused,
+            Some((WaitCause::ConnectionLost, _)) | None => RetryCause::Disconnected,
+        };
+        // The first connection loss says nothing about the destination, so it costs no backoff.
+        let wait = wait.filter(|(cause, _)| *cause != WaitCause::ConnectionLost || losses > 1);
+        if let Some((cause, reason)) = wait.filter(|_| is_first_failure || state.wait.is_none()) {
+            let previous = state.wait.take();
+            let failures = previous.as_ref().map_or(0, |wait| wait.failures);
+            let delay = backoff.0.saturating_mul(1 << failures.min(20)).min(backoff.1);
+            // Spread the keys over the upper half, so that they do not all retry at once.
+            let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
+            let until = now + (delay - jitter).max(Duration::from_millis(1));
+            if cause == WaitCause::Unavailable && is_connected {
+                state.cautious_until = Some(until + CAUTION);
+            }
+            state.wait = Some(Wait {
+                cause,
+                reason,
+                since: previous.map_or(now, |wait| wait.since),
+                until,
+                failures: failures.saturating_add(1),
+            });
+        }
+        self.counters.retries[retry_cause as usize] += 1;
+    }
+
+    /// Ends a message that the filter or the source's adapter has ruled out.
+    pub(super) fn end_unsent(&mut self, index: usize, outcome: Outcome, why: Reason, now: Instant) {
+        match classify(&outcome) {
+            Class::Rejected(DropCause::QueueFull)
+            | Class::Delivered
+            | Class::Removed
+            | Class::Unavailable
+            | Class::NoSubscriber
+            | Class::Indeterminate => self.finish(index, outcome, now),
+            Class::Rejected(cause) => self.reject(index, outcome, cause, why, now),
+        }
+    }
+
+    /// Sends a message that is in no queue to the route's dead-letter target.
+    pub(super) fn reject(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        cause: DropCause,
+        reason: Reason,
+        now: Instant,
+    ) {
+        self.note_failure(reason.clone(), now);
+        let entry = &self.entries[index];
+        let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
+        let step = match self.settings.dead_letter {
+            _ if entry.envelope.at_most_once || timed_out => None,
+            DeadLetterTarget::Discard => None,
+            DeadLetterTarget::Source if entry.source.is_some() && entry.row == Row::None => {
+                let outcome = Outcome::DeadLettered(cause);
+                self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
+                return self.finish(index, outcome, now);
+            }
+            // Its source is about to send it again, and then it can be rejected there.
+            DeadLetterTarget::Source if entry.recalled => {
+                return self.finish(index, Outcome::Unavailable, now);
+            }
+            DeadLetterTarget::Source | DeadLetterTarget::Store => {
+                self.spool.exists.then_some(LetterStep::New)
+            }
+            DeadLetterTarget::Stop => {
+                if !std::mem::replace(&mut self.halted, true) {
+                    error!(code = "RTE009", route = %self.id, %cause, %reason, "route stopped at an undeliverable message");
+                }
+                if entry.sent_at.is_some() || cause == DropCause::Expired {
+                    let entry = &mut self.entries[index];
+                    (entry.losses, entry.clock) = (0, self.clock.elapsed);
+                    let key = entry.key;
+                    self.retry(index, None, now);
+                    return self.refresh_key(key, now);
+                }
+                Some(LetterStep::Halted)
+            }
+        };
+        let Some(step) = step else {
+            return self.finish(index, outcome, now);
+        };
+        let entry = &mut self.entries[index];
+        entry.state = State::DeadLettering;
+        let letter = DeadLetter {
+            envelope: Arc::clone(&entry.envelope),
+            cause,
+            reason,
+            attempts: entry.attempts,
+            row: (entry.row == Row::Written).then_some(entry.seq),
+        };
+        let pending = PendingLetter {
+            index,
+            letter,
+            step,
+        };
+        self.letters.insert(entry.seq, pending);
+    }
+
+    fn note_failure(&mut self, reason: Reason, now: Instant) {
+        if self.current_failure(now).is_none() {
+            warn!(code = "RTE001", route = %self.id, %reason, "destination is rejecting messages");
+        }
+        self.last_failure = Some((now, reason));
+    }
+
+    pub(super) fn dead_letter_written(
+        &mut self,
+        seq: u64,
+        result: Result<(), StoreUnavailable>,
+        now: Instant,
+    ) {
+        let Some(pending) = self.letters.get_mut(&seq) else {
+            return;
+        };
+        let (index, cause) = (pending.index, pending.letter.cause);
+        let entry = &self.entries[index];
+        let can_refuse = entry.source.is_some() && entry.row == Row::None;
+        let outcome = match result {
+            Ok(()) => Outcome::DeadLettered(cause),
+            Err(_) if can_refuse && self.settings.refuse_when_dead_letters_full => {
+                Outcome::Dropped(DropCause::StoreFull)
+            }
+            Err(_) => {
+                pending.step = LetterStep::Refused;
+                self.letters_retry_at.get_or_insert(now + LETTER_RETRY);
+                return;
+            }
+        };
+        self.letters.remove(&seq);
+        self.note_progress();
+        self.finish(index, outcome, now);
+    }
+
+    /// Restarts a route that has stopped at a message, and retries that message if possible.
+    pub(crate) fn resume(&mut self, now: Instant) {
+        self.advance_clock(now);
+        self.halted = false;
+        let is_halted = |_: &u64, letter: &mut PendingLetter| letter.step == LetterStep::Halted;
+        let halted: Vec<_> = self.letters.extract_if(.., is_halted).collect();
+        for (_, pending) in halted {
+            let outcome = match pending.letter.cause {
+                // The adapter still has it and can try again.
+                DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
+                    Outcome::Unavailable
+                }
+                cause => Outcome::Dropped(cause),
+            };
+            self.finish(pending.index, outcome, now);
+        }
+    }
+
+    /// Reports to an entry's source, if it still waits.
+    pub(super) fn acknowledge(
+        &mut self,
+        index: usize,
+        action: AckAction,
+        outcome: Outcome,
+        now: Instant,
+    ) {
+        let entry = &mut self.entries[index];
+        if let Some(span) = entry.span.take() {
+            span.end(&outcome, entry.attempts, entry.sent_at);
+        }
+        if entry.row != Row::Written && self.settings.requests.is_none() {
+            let took = now.saturating_duration_since(entry.envelope.received_at);
+            self.latency.record_many(took, 1);
+        }
+        if let Some((id, tag)) = entry.source.take() {
+            let source = &mut self.sources[id];
+            source.entries -= 1;
+            source.acks.push(Ack {
+                tag,
+                action,
+                outcome,
+            });
+            self.notify(id);
+        }
+    }
+
+    /// Ends an entry that is in no queue: counts it, reports to its source and frees its row.
+    pub(super) fn finish(&mut self, index: usize, mut outcome: Outcome, now: Instant) {
+        let entry = &self.entries[index];
+        let envelope = &entry.envelope;
+        let mut action = action(&outcome, self.is_at_most_once(envelope));
+        if let Some(body) = &envelope.body {
+            match classify(&outcome) {
+                Class::Delivered => body.count_delivered(),
+                // The route cannot read a streamed body twice, but its source can send it again.
+                Class::Unavailable | Class::Indeterminate => action = AckAction::Requeue,
+                Class::Removed | Class::NoSubscriber | Class::Rejected(_) => {}
+            }
+        }
+        if self.settings.requests.is_none() {
+            let is_returned = action == AckAction::Requeue && envelope.redeliverable;
+            let is_lost = outcome == Outcome::Unavailable && !self.settings.pass_through;
+            if is_lost && !is_returned {
+                outcome = Outcome::Dropped(DropCause::Shutdown);
+            }
+            let counted = if is_returned { &Outcome::Unavailable } else { &outcome };
+            self.counters.finish(envelope.payload.len(), counted);
+        }
+        self.acknowledge(index, action, outcome, now);
+        let entry = self.remove(index);
+        if entry.row != Row::None {
+            self.spool.remove_row(entry.seq);
+        }
+    }
+
+    pub(super) fn remove(&mut self, index: usize) -> Entry {
+        let entry = self.entries.remove(index);
+        self.bytes -= entry.size;
+        entry
+    }
+
+    /// Ends everything in memory. Spooled messages stay on disk, and others return to their
+    /// sources. With `reopen`, the route then starts again, as after a panic.
+    pub(crate) fn close(&mut self, reopen: bool, now: Instant) {
+        let keys = std::mem::take::<Keys>(&mut self.keys);
+        let skipped = keys.states.values().filter_map(|key| key.skipped.first());
+        let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
+        self.ready = Queue::default();
+        self.letters.clear();
+        (self.in_flight, self.handover) = (0, None);
+        (self.isolating, self.halted) = (false, false);
+        if let Some(dedup) = &mut self.dedup {
+            dedup.forget_in_flight();
+        }
+        for index in self.select(|_| true) {
+            let entry = &self.entries[index];
+            if entry.row == Row::Written {
+                first_row = first_row.min(entry.seq);
+                self.unload(index);
+            } else if matches!(entry.state, State::InFlight { .. }) {
+                self.counters.indeterminate += 1;
+                self.finish(index, Outcome::Indeterminate, now);
+            } else {
+                self.finish(index, Outcome::Unavailable, now);
+            }
+        }
+        self.spool.rewind(first_row);
+        if !reopen {
+            self.phase = Phase::Closed;
+        }
+        self.notify_all();
+    }
+}
+
+/// Describes an outcome that the sink gave no reason for.
+fn describe(outcome: &Outcome) -> Reason {
+    Reason::Borrowed(match outcome {
+        Outcome::Refused(Refusal::LimitExceeded(Some(phrase))) => {
+            return format!("destination limit exceeded: {phrase}").into();
+        }
+        Outcome::Refused(Refusal::Rejected) => "the destination rejected the message",
+        Outcome::Refused(Refusal::Unsupported) => "the destination does not support this operation",
+        Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::Unroutable) => {
+            "the destination has no matching path, queue or stream"
+        }
+        _ => match classify(outcome) {
+            Class::Rejected(cause) => cause.as_str(),
+            Class::NoSubscriber => "the destination has no matching subscriber",
+            Class::Indeterminate => "the connection to the destination was lost",
+            Class::Unavailable | Class::Delivered | Class::Removed => {
+                "the destination is not accepting messages"
+            }
+        },
+    })
+}

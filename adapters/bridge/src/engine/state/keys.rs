@@ -1,0 +1,216 @@
+//! Queues for ordering keys that cannot simply be sent in turn.
+//!
+//! A key has a [`KeyState`] only while it waits for a retry, has rows that the spool reader
+//! skipped, or is limited to one message in flight. Other messages never touch this table.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tokio::time::Instant;
+
+use super::{RouteCore, State};
+use crate::engine::settings::Ordering;
+use crate::outcome::Reason;
+
+/// A key with fewer messages than this in memory fetches more of its skipped rows.
+const REFILL_BELOW: usize = 64;
+
+/// Entry indices, sorted by sequence number.
+#[derive(Debug, Default)]
+pub(super) struct Queue(VecDeque<(u64, usize)>);
+
+impl Queue {
+    pub(super) fn insert(&mut self, seq: u64, index: usize) {
+        if self.0.back().is_none_or(|(last, _)| *last < seq) {
+            self.0.push_back((seq, index));
+        } else {
+            let at = self.0.partition_point(|(other, _)| *other < seq);
+            self.0.insert(at, (seq, index));
+        }
+    }
+
+    pub(super) fn remove(&mut self, seq: u64) -> bool {
+        let found = self.0.binary_search_by_key(&seq, |(seq, _)| *seq);
+        found.is_ok_and(|at| self.0.remove(at).is_some())
+    }
+
+    pub(super) fn front(&self) -> Option<(u64, usize)> {
+        self.0.front().copied()
+    }
+
+    pub(super) fn pop_front(&mut self) {
+        self.0.pop_front();
+    }
+
+    pub(super) fn indices(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().map(|(_, index)| *index)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    pub(super) states: BTreeMap<u64, KeyState>,
+    /// Keys that can send now, by the sequence number of their first message.
+    pub(super) runnable: BTreeSet<(u64, u64)>,
+    /// Keys whose backoff or caution ends at that time.
+    pub(super) timers: BTreeSet<(Instant, u64)>,
+    /// Keys that need more of their skipped rows, by the first of those.
+    pub(super) starved: BTreeSet<(u64, u64)>,
+    /// The number of skipped rows of all keys.
+    pub(super) skipped: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct KeyState {
+    pub(super) queue: Queue,
+    /// Rows that the spool reader left on disk while this key was waiting.
+    pub(super) skipped: BTreeSet<u64>,
+    pub(super) in_flight: usize,
+    /// Whether nothing is sent until the messages in flight have finished. Any of them may come
+    /// back and have to go first.
+    pub(super) settling: bool,
+    pub(super) wait: Option<Wait>,
+    /// Until then only one message is in flight. A destination that was just full may refuse one
+    /// message and accept the next, which would reorder them.
+    pub(super) cautious_until: Option<Instant>,
+    /// Whether the key's messages go to the spool so that they do not block other keys.
+    pub(super) parked: bool,
+    /// This key's entries in the indexes of [`Keys`].
+    runnable: Option<u64>,
+    timer: Option<Instant>,
+    starved: Option<u64>,
+}
+
+/// Why a key waits. After `until`, one message is sent as a probe.
+#[derive(Debug)]
+pub(super) struct Wait {
+    pub(super) cause: WaitCause,
+    pub(super) reason: Reason,
+    pub(super) since: Instant,
+    pub(super) until: Instant,
+    pub(super) failures: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitCause {
+    Unavailable,
+    NoSubscriber,
+    ConnectionLost,
+}
+
+impl RouteCore {
+    /// Returns whether each key may have only one message in flight.
+    pub(super) fn is_strict(&self) -> bool {
+        let stops = self.settings.dead_letter == crate::engine::DeadLetterTarget::Stop;
+        self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
+    }
+
+    /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
+    pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
+        let (entries, total) = (&self.entries, self.in_flight);
+        self.keys.states.entry(key).or_insert_with(|| {
+            let in_flight = entries.iter().map(|(_, entry)| entry);
+            let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
+            KeyState {
+                in_flight: in_flight.take(total).filter(|entry| entry.key == key).count(),
+                ..KeyState::default()
+            }
+        })
+    }
+
+    /// Updates the indexes for a key, and removes its state if it is no longer needed.
+    pub(super) fn refresh_key(&mut self, key: u64, now: Instant) {
+        let strict = self.is_strict();
+        let Keys {
+            states,
+            runnable,
+            timers,
+            starved,
+            ..
+        } = &mut self.keys;
+        let Some(state) = states.get_mut(&key) else {
+            return;
+        };
+        state.settling &= state.in_flight > 0;
+        state.cautious_until.take_if(|until| *until <= now);
+        let backoff = state.wait.as_ref().map(|wait| wait.until);
+        let backoff = backoff.filter(|until| *until > now);
+        let is_limited =
+            strict || state.settling || state.wait.is_some() || state.cautious_until.is_some();
+        let is_blocked = is_limited && state.in_flight > 0;
+
+        let first_skipped = state.skipped.first().copied();
+        let first = state.queue.front().map(|(seq, _)| seq);
+        let first = first.filter(|seq| first_skipped.is_none_or(|skipped| *seq < skipped));
+        let can_refill = state.wait.is_none() && state.queue.len() < REFILL_BELOW;
+        let is_unused = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
+
+        let sendable = first.filter(|_| !is_blocked && backoff.is_none());
+        reindex(runnable, key, &mut state.runnable, sendable);
+        let needed = first_skipped.filter(|_| first.is_none() || can_refill);
+        reindex(starved, key, &mut state.starved, needed);
+        let timer = backoff.or(state.cautious_until).filter(|_| !is_unused);
+        reindex(timers, key, &mut state.timer, timer);
+        if is_unused {
+            states.remove(&key);
+        }
+    }
+
+    /// Puts an entry into the queue that it belongs in.
+    pub(super) fn enqueue(&mut self, index: usize, now: Instant) {
+        let entry = &mut self.entries[index];
+        entry.state = State::Queued;
+        let (seq, key) = (entry.seq, entry.key);
+        match self.keys.states.get_mut(&key) {
+            None => self.ready.insert(seq, index),
+            Some(state) => {
+                state.queue.insert(seq, index);
+                self.refresh_key(key, now);
+            }
+        }
+    }
+
+    /// Takes a queued entry out of its queue.
+    pub(super) fn dequeue(&mut self, index: usize, now: Instant) {
+        let (seq, key) = (self.entries[index].seq, self.entries[index].key);
+        if !self.ready.remove(seq)
+            && let Some(state) = self.keys.states.get_mut(&key)
+        {
+            state.queue.remove(seq);
+            self.refresh_key(key, now);
+        }
+    }
+
+    /// Ends the backoff of every key.
+    pub(crate) fn retry_now(&mut self, now: Instant) {
+        let keys: Vec<u64> = self.keys.states.keys().copied().collect();
+        for key in keys {
+            if let Some(wait) = &mut self.key_state(key).wait {
+                wait.until = now;
+            }
+            self.refresh_key(key, now);
+        }
+    }
+}
+
+fn reindex<T: Ord + Copy>(
+    index: &mut BTreeSet<(T, u64)>,
+    key: u64,
+    slot: &mut Option<T>,
+    value: Option<T>,
+) {
+    if *slot == value {
+        return;
+    }
+    if let Some(old) = std::mem::replace(slot, value) {
+        index.remove(&(old, key));
+    }
+    index.extend(value.map(|value| (value, key)));
+}

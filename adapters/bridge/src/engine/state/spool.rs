@@ -1,0 +1,587 @@
+//! The spool: which messages are written, and in which order they are read back.
+//!
+//! ```text
+//! sequence numbers:  ... 41 42 43 | 44 45 46 47 | 48 49 | 50
+//!                    in memory,     on disk       Spilling  next_seq
+//!                    skipped, done  ^ cursor
+//! ```
+//!
+//! While `cursor` equals `next_seq`, a new message is queued in memory. It gets a row only if it is
+//! not delivered promptly. Otherwise it goes behind the rows on disk. The reader leaves the rows of
+//! a waiting key on disk and notes their numbers, so that they do not block other keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::keys::{Queue, WaitCause};
+use super::{Entry, LetterStep, Offer, Phase, RouteCore, Row, State};
+use crate::engine::settings::Overflow;
+use crate::engine::store::{
+    Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
+};
+use crate::envelope::Envelope;
+use crate::outcome::{DropCause, Outcome};
+use crate::source::AckAction;
+
+/// How long a message may be undelivered before it is written to the spool.
+const SPOOL_AFTER: Duration = Duration::from_secs(1);
+/// How long a key may wait before it is parked.
+const PARK_AFTER: Duration = Duration::from_secs(2);
+/// How long to wait after the store has failed.
+const STORE_RETRY: Duration = Duration::from_millis(200);
+/// The most messages that wait to be written.
+const MAX_SPILLING: usize = 1024;
+/// The most rows in one read, and in one write.
+const READ_ROWS: usize = 128;
+const APPEND_ROWS: usize = 1024;
+/// The most delivered messages that wait to be written to the history.
+const MAX_HISTORY: usize = 8192;
+/// The most rows that the reader skips.
+const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
+
+#[derive(Debug)]
+pub(super) struct Spool {
+    /// Whether the route has a store.
+    pub(super) exists: bool,
+    /// Rows below this number are in memory, skipped or finished.
+    pub(super) cursor: u64,
+    /// The messages that are only on disk, and their payload bytes.
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    /// About when the oldest of them arrived.
+    pub(super) oldest: Instant,
+    pub(super) spilling: Queue,
+    pub(super) spilling_bytes: usize,
+    /// Whether a message may have been queued without a row since the route last spilled.
+    pub(super) has_rowless: bool,
+
+    /// Entries that need a row.
+    unwritten: BTreeSet<(u64, usize)>,
+    appending: Option<Vec<(u64, usize)>>,
+    append_failed: bool,
+    reading: Reading,
+    /// Rows to remove.
+    finished: Vec<u64>,
+    removing: Option<Vec<u64>>,
+    history: Vec<Arc<Envelope>>,
+    remembering: bool,
+    /// After a failure, no call that failed is repeated before this time.
+    pub(super) retry_at: Option<Instant>,
+    io_failed: bool,
+}
+
+#[derive(Debug)]
+enum Reading {
+    Idle,
+    Busy(Rows),
+    /// The rows of at-most-once messages are removed before those messages are sent.
+    Removing(Rows, Vec<SpoolRow>),
+    /// The cursor has moved back, so the result of the current read is of no use.
+    Stale,
+    /// The cursor has moved back over rows that are about to be removed.
+    Rewound,
+}
+
+impl Spool {
+    pub(super) fn new(contents: Option<SpoolContents>, now: Instant) -> Self {
+        let exists = contents.is_some();
+        let contents = contents.unwrap_or_default();
+        Self {
+            exists,
+            cursor: contents.range.start,
+            messages: contents.messages,
+            bytes: contents.bytes,
+            oldest: now,
+            spilling: Queue::default(),
+            spilling_bytes: 0,
+            has_rowless: false,
+            unwritten: BTreeSet::new(),
+            appending: None,
+            append_failed: false,
+            reading: Reading::Idle,
+            finished: Vec::new(),
+            removing: None,
+            history: Vec::new(),
+            remembering: false,
+            retry_at: None,
+            io_failed: false,
+        }
+    }
+
+    pub(super) fn has_room(&self, size: usize, max_bytes: usize) -> bool {
+        let fits = self.spilling.len() < MAX_SPILLING && self.spilling_bytes + size <= max_bytes;
+        fits || self.spilling.is_empty()
+    }
+
+    /// Returns whether messages wait for a store that refused the last write.
+    pub(super) fn is_failing(&self) -> bool {
+        self.append_failed && (!self.unwritten.is_empty() || self.appending.is_some())
+    }
+
+    pub(super) fn remove_row(&mut self, seq: u64) {
+        self.finished.push(seq);
+    }
+
+    pub(super) fn remember(&mut self, envelope: Arc<Envelope>) {
+        if self.exists && self.history.len() < MAX_HISTORY {
+            self.history.push(envelope);
+        }
+    }
+
+    /// Forgets all entries, and reads again from `first_row` if that is earlier.
+    pub(super) fn rewind(&mut self, first_row: u64) {
+        self.cursor = self.cursor.min(first_row);
+        (self.spilling, self.spilling_bytes) = (Queue::default(), 0);
+        self.unwritten.clear();
+        self.reading = match self.reading {
+            Reading::Busy(_) | Reading::Stale => Reading::Stale,
+            Reading::Idle | Reading::Removing(..) | Reading::Rewound => Reading::Rewound,
+        };
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.finished.is_empty() && self.removing.is_none() && self.appending.is_none()
+    }
+
+    fn fail(&mut self, now: Instant) {
+        self.retry_at = Some(now + STORE_RETRY);
+    }
+}
+
+impl RouteCore {
+    pub(super) fn spill(&mut self, index: usize, whole_route: bool) {
+        // After a crash, the spool is sent before anything that a source redelivers. To keep the
+        // order, a message therefore never gets a row before the earlier ones of its key.
+        if whole_route && std::mem::take(&mut self.spool.has_rowless) {
+            for earlier in self.select(|entry| self.may_get_row(entry)) {
+                self.request_row(earlier);
+            }
+        }
+        let entry = &mut self.entries[index];
+        entry.state = State::Spilling;
+        self.spool.spilling.insert(entry.seq, index);
+        self.spool.spilling_bytes += entry.size;
+        self.request_row(index);
+    }
+
+    fn may_get_row(&self, entry: &Entry) -> bool {
+        entry.row == Row::None
+            && entry.state != State::DeadLettering
+            && !entry.recalled
+            && !self.is_at_most_once(&entry.envelope)
+    }
+
+    fn request_row(&mut self, index: usize) {
+        let entry = &mut self.entries[index];
+        entry.row = Row::Pending;
+        self.spool.unwritten.insert((entry.seq, index));
+    }
+
+    pub(crate) const fn spooled_bytes(&self) -> u64 {
+        self.spool.bytes
+    }
+
+    /// Returns whether the store has no calls running or to make.
+    pub(crate) fn is_store_idle(&self) -> bool {
+        let spool = &self.spool;
+        spool.is_flushed() && spool.history.is_empty() && !spool.remembering
+    }
+
+    /// Returns whether `poll_store` may return a request.
+    pub(crate) fn has_store_requests(&self) -> bool {
+        let spool = &self.spool;
+        let may_retry = spool.retry_at.is_none();
+        let may_use = may_retry || !spool.io_failed;
+        (may_retry && spool.appending.is_none() && !spool.unwritten.is_empty())
+            || (may_use && self.can_remove())
+            || (may_use && self.next_read().is_some())
+            || (!spool.remembering && !spool.history.is_empty())
+            || (!self.letters.is_empty() && self.next_letter().is_some())
+    }
+
+    /// Returns the next operation for the store.
+    pub(crate) fn poll_store(&mut self) -> Option<StoreRequest> {
+        let may_retry = self.spool.retry_at.is_none();
+        let may_use = may_retry || !self.spool.io_failed;
+        if may_use && self.can_remove() {
+            let rows = std::mem::take(&mut self.spool.finished);
+            self.spool.removing = Some(rows.clone());
+            return Some(StoreRequest::Remove(rows));
+        }
+        if may_retry && self.spool.appending.is_none() {
+            // A nearly full store may still have room for a small write.
+            let limit = if self.spool.append_failed { 16 } else { APPEND_ROWS };
+            let (mut batch, mut rows) = (Vec::new(), Vec::new());
+            while rows.len() < limit
+                && let Some((seq, index)) = self.spool.unwritten.pop_first()
+            {
+                if let Some(entry) = self.entries.get(index).filter(|entry| entry.seq == seq) {
+                    batch.push((seq, index));
+                    rows.push((seq, Arc::clone(&entry.envelope)));
+                }
+            }
+            if !rows.is_empty() {
+                self.spool.appending = Some(batch);
+                return Some(StoreRequest::Append(rows));
+            }
+        }
+        if let Some(rows) = self.next_read().filter(|_| may_use) {
+            self.spool.reading = Reading::Busy(rows.clone());
+            return Some(StoreRequest::Read(rows));
+        }
+        if let Some(seq) = self.next_letter() {
+            let pending = self.letters.get_mut(&seq)?;
+            pending.step = match pending.step {
+                LetterStep::New => LetterStep::Writing,
+                LetterStep::Writing
+                | LetterStep::Refused
+                | LetterStep::Rewriting
+                | LetterStep::Halted => LetterStep::Rewriting,
+            };
+            return Some(StoreRequest::DeadLetter(seq, pending.letter.clone()));
+        }
+        if !self.spool.remembering && !self.spool.history.is_empty() {
+            self.spool.remembering = true;
+            return Some(StoreRequest::Remember(std::mem::take(&mut self.spool.history)));
+        }
+        None
+    }
+
+    /// A row is not removed while a write that could create it is running.
+    fn can_remove(&self) -> bool {
+        let spool = &self.spool;
+        if spool.finished.is_empty() || spool.removing.is_some() {
+            return false;
+        }
+        let is_gone = |&(seq, index): &(u64, usize)| {
+            self.entries.get(index).is_none_or(|entry| entry.seq != seq)
+        };
+        !spool.appending.iter().flatten().any(is_gone)
+    }
+
+    fn next_letter(&self) -> Option<u64> {
+        let is_due = |step| match step {
+            LetterStep::New => true,
+            LetterStep::Refused => self.letters_retry_at.is_none(),
+            LetterStep::Writing | LetterStep::Rewriting | LetterStep::Halted => false,
+        };
+        let due = self.letters.iter().find(|(_, letter)| is_due(letter.step));
+        due.map(|(seq, _)| *seq)
+    }
+
+    fn next_read(&self) -> Option<Rows> {
+        let spool = &self.spool;
+        if spool.cursor == self.next_seq && self.keys.starved.is_empty() {
+            return None;
+        }
+        let is_idle = match spool.reading {
+            Reading::Idle => true,
+            Reading::Rewound => spool.is_flushed(),
+            Reading::Busy(_) | Reading::Removing(..) | Reading::Stale => false,
+        };
+        let is_wanted = self.phase == Phase::Running && !self.paused && self.is_connected();
+        if !is_idle || !is_wanted {
+            return None;
+        }
+        let row_bytes = usize::try_from(spool.bytes / spool.messages.max(1)).unwrap_or(usize::MAX);
+        let used = self.bytes - spool.spilling_bytes;
+        let fitting = self.settings.buffer_bytes.saturating_sub(used) / row_bytes.max(1);
+        let limit = self.room().min(fitting).min(READ_ROWS).max(usize::from(used == 0));
+        // A key may fetch its first row into a full buffer, because nothing else can unblock it.
+        for (first, key) in &self.keys.starved {
+            let state = self.keys.states.get(key)?;
+            let is_stuck = state.queue.front().is_none_or(|(seq, _)| seq > *first);
+            let limit = if state.wait.is_some() { 1 } else { limit };
+            let limit = limit.max(usize::from(is_stuck && state.in_flight == 0));
+            if limit > 0 {
+                return Some(Rows::List(state.skipped.iter().copied().take(limit).collect()));
+            }
+        }
+        let end = spool.spilling.front().map_or(self.next_seq, |(seq, _)| seq);
+        let can_read = spool.cursor < end && limit > 0 && self.keys.skipped < MAX_SKIPPED;
+        can_read.then(|| Rows::Range(spool.cursor..end, limit))
+    }
+
+    pub(crate) fn handle_store(&mut self, event: StoreEvent, now: Instant) {
+        self.advance_clock(now);
+        match event {
+            StoreEvent::Appended(result) => self.appended(result, now),
+            StoreEvent::Read(result) => self.rows_read(result, now),
+            StoreEvent::Removed(result) => {
+                let rows = self.spool.removing.take().unwrap_or_default();
+                self.spool.io_failed = result.is_err();
+                if result.is_err() {
+                    self.spool.finished.extend(rows);
+                    self.spool.fail(now);
+                } else if self.spool.finished.is_empty() {
+                    match std::mem::replace(&mut self.spool.reading, Reading::Idle) {
+                        Reading::Removing(asked, rows) => self.load(&asked, rows, now),
+                        other => self.spool.reading = other,
+                    }
+                }
+            }
+            StoreEvent::DeadLettered(seq, result) => self.dead_letter_written(seq, result, now),
+            StoreEvent::Remembered => self.spool.remembering = false,
+        }
+    }
+
+    fn appended(&mut self, result: Result<(), StoreUnavailable>, now: Instant) {
+        let batch = self.spool.appending.take().unwrap_or_default();
+        self.spool.append_failed = result.is_err();
+        if result.is_err() {
+            self.spool.unwritten.extend(batch);
+            return self.spool.fail(now);
+        }
+        for (seq, index) in batch {
+            if self.entries.get(index).is_none_or(|entry| entry.seq != seq) {
+                continue;
+            }
+            self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
+            let entry = &mut self.entries[index];
+            entry.row = Row::Written;
+            if entry.state != State::Spilling {
+                continue;
+            }
+            // If it is next anyway, it need not be read back.
+            let once = self.settings.at_most_once || entry.envelope.at_most_once;
+            let (key, size) = (entry.key, entry.size);
+            let is_next = self.spool.cursor == seq && !once && self.can_promote(size);
+            self.leave_spilling(index);
+            if is_next && !self.is_skipped(key) {
+                self.spool.cursor = seq + 1;
+                self.enqueue(index, now);
+            } else {
+                self.unload(index);
+            }
+        }
+    }
+
+    fn can_promote(&self, size: usize) -> bool {
+        self.phase == Phase::Running && !self.paused && self.is_connected() && self.has_room(size)
+    }
+
+    fn leave_spilling(&mut self, index: usize) {
+        let entry = &self.entries[index];
+        self.spool.spilling.remove(entry.seq);
+        self.spool.spilling_bytes -= entry.size;
+    }
+
+    /// While the store refuses writes, sends messages from memory when their turn comes. The route
+    /// then behaves like one that blocks.
+    pub(super) fn promote_unwritten(&mut self, now: Instant) {
+        while self.spool.append_failed
+            && self.spool.appending.is_none()
+            && !self.settings.store_first
+            && let Some((seq, index)) = self.spool.spilling.front()
+            && self.spool.cursor == seq
+            && self.can_promote(self.entries[index].size)
+        {
+            self.leave_spilling(index);
+            self.spool.cursor = seq + 1;
+            if self.is_at_most_once(&self.entries[index].envelope) {
+                self.spool.unwritten.remove(&(seq, index));
+            }
+            self.enqueue(index, now);
+        }
+    }
+
+    /// Drops an entry that has a row from memory.
+    pub(super) fn unload(&mut self, index: usize) {
+        let entry = self.remove(index);
+        if self.spool.messages == 0 {
+            self.spool.oldest = entry.envelope.received_at;
+        }
+        self.spool.messages += 1;
+        self.spool.bytes += entry.envelope.payload.len() as u64;
+    }
+
+    fn rows_read(&mut self, result: Result<Vec<SpoolRow>, StoreUnavailable>, now: Instant) {
+        let Reading::Busy(asked) = std::mem::replace(&mut self.spool.reading, Reading::Idle) else {
+            self.spool.reading = Reading::Rewound;
+            return;
+        };
+        self.spool.io_failed = result.is_err();
+        let Ok(rows) = result else {
+            return self.spool.fail(now);
+        };
+        let is_once = |row: &&SpoolRow| {
+            let envelope = row.envelope.as_ref();
+            envelope.is_some_and(|envelope| self.is_at_most_once(envelope))
+        };
+        let once: Vec<u64> = rows.iter().filter(is_once).map(|row| row.seq).collect();
+        if once.is_empty() {
+            self.load(&asked, rows, now);
+        } else {
+            self.spool.finished.extend(once);
+            self.spool.reading = Reading::Removing(asked, rows);
+        }
+    }
+
+    /// Returns whether the reader leaves this key's rows on disk.
+    fn is_skipped(&self, key: u64) -> bool {
+        let state = self.keys.states.get(&key);
+        state.is_some_and(|state| {
+            !state.skipped.is_empty() || (state.wait.is_some() && !state.queue.is_empty())
+        })
+    }
+
+    fn skip(&mut self, key: u64, seq: u64, now: Instant) {
+        self.key_state(key).skipped.insert(seq);
+        self.keys.skipped += 1;
+        self.refresh_key(key, now);
+    }
+
+    fn load(&mut self, asked: &Rows, rows: Vec<SpoolRow>, now: Instant) {
+        let mut lost = 0;
+        let mut owner = None;
+        match asked {
+            Rows::Range(range, limit) => {
+                let last = rows.last().filter(|_| rows.len() >= *limit);
+                self.spool.cursor = last.map_or(range.end, |row| row.seq + 1);
+            }
+            Rows::List(seqs) => {
+                lost = seqs.len().saturating_sub(rows.len()) as u64;
+                let mut states = self.keys.states.iter_mut();
+                if let Some((key, state)) = states.find(|(_, s)| s.skipped.contains(&seqs[0])) {
+                    for seq in seqs {
+                        self.keys.skipped -= usize::from(state.skipped.remove(seq));
+                    }
+                    owner = Some(*key);
+                }
+            }
+        }
+        for SpoolRow { seq, envelope } in rows {
+            let Some(envelope) = envelope else {
+                lost += 1;
+                continue;
+            };
+            let key = owner.unwrap_or_else(|| self.key_of(&envelope));
+            let once = self.is_at_most_once(&envelope);
+            if owner.is_none() && !once && self.is_skipped(key) {
+                self.skip(key, seq, now);
+                continue;
+            }
+            self.spool.messages = self.spool.messages.saturating_sub(1);
+            self.spool.bytes = self.spool.bytes.saturating_sub(envelope.payload.len() as u64);
+            self.spool.oldest = envelope.received_at;
+            let index = self.insert(Offer::new(None, envelope), None, seq, now);
+            let entry = &mut self.entries[index];
+            entry.key = key;
+            entry.row = if once { Row::None } else { Row::Written };
+            self.enqueue(index, now);
+        }
+        if let Some(key) = owner {
+            self.refresh_key(key, now);
+        }
+        let is_exhausted = self.spool.cursor == self.next_seq && self.keys.skipped == 0;
+        let lost = if is_exhausted { self.spool.messages } else { lost.min(self.spool.messages) };
+        self.spool.messages -= lost;
+        for _ in 0..lost {
+            self.counters.finish(0, &Outcome::Dropped(DropCause::Internal));
+        }
+        if self.spool.messages == 0 {
+            self.spool.bytes = 0;
+        }
+    }
+
+    /// Writes the messages in memory that have waited too long, or that a shutdown would lose.
+    pub(super) fn spool_waiting(&mut self, now: Instant) {
+        let spills = self.settings.overflow == Overflow::Spill;
+        let can_spool = self.settings.can_spool;
+        let is_draining = self.phase == Phase::Draining;
+        let any_parked = can_spool && self.park_keys(now);
+        let any_parking = can_spool && self.sources.iter().any(|(_, s)| s.options.parking);
+        if !self.spool.exists || !(spills || any_parked || any_parking || is_draining) {
+            return;
+        }
+        let is_down = !self.is_connected();
+        let blocks = self.settings.overflow == Overflow::Block;
+        let needs_row = |entry: &Entry| {
+            let parking = entry.source.is_some_and(|(id, _)| self.sources[id].options.parking);
+            let parked = self.keys.states.get(&entry.key).is_some_and(|key| key.parked);
+            let would_be_lost = is_draining && !entry.envelope.redeliverable;
+            let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
+            let is_wanted = spills && is_late
+                || can_spool && (parked || is_late && (would_be_lost || parking && blocks));
+            is_wanted && self.may_get_row(entry)
+        };
+        for index in self.select(needs_row) {
+            self.request_row(index);
+        }
+    }
+
+    /// Returns whether a key that waits for a consumer may be keeping others from theirs.
+    fn blocks_others(&self, cause: WaitCause, since: Instant, now: Instant) -> bool {
+        let others_flow = self.last_delivery.is_some_and(|at| at > since);
+        since + PARK_AFTER <= now
+            && self.is_connected()
+            && match (cause, self.sink.has_consumers) {
+                (WaitCause::Unavailable | WaitCause::NoSubscriber, Some(any)) => any,
+                (WaitCause::NoSubscriber, None) => others_flow,
+                (WaitCause::Unavailable, None) | (WaitCause::ConnectionLost, _) => false,
+            }
+    }
+
+    /// Parks the keys that block others, and returns whether any key is parked.
+    fn park_keys(&mut self, now: Instant) -> bool {
+        let blocking = self.keys.states.iter().filter(|(_, state)| {
+            let wait = state.wait.as_ref();
+            wait.is_some_and(|wait| self.blocks_others(wait.cause, wait.since, now))
+        });
+        for key in blocking.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.key_state(key).parked = true;
+        }
+        self.keys.states.values().any(|state| state.parked)
+    }
+
+    /// Frees the memory of waiting keys, except for the message that each probes with.
+    pub(super) fn unload_waiting(&mut self, now: Instant) {
+        let mut unloaded = Vec::new();
+        for state in self.keys.states.values() {
+            if state.wait.as_ref().is_some_and(|wait| wait.since + SPOOL_AFTER <= now) {
+                let is_written = |index: &usize| self.entries[*index].row == Row::Written;
+                unloaded.extend(state.queue.indices().skip(1).filter(is_written));
+            }
+        }
+        unloaded.truncate(MAX_SKIPPED.saturating_sub(self.keys.skipped));
+        for index in unloaded.into_iter().rev() {
+            let (key, seq) = (self.entries[index].key, self.entries[index].seq);
+            self.key_state(key).queue.remove(seq);
+            self.unload(index);
+            self.skip(key, seq, now);
+        }
+    }
+
+    /// Dead-letters the oldest messages that have no subscriber, if they block others and the spool
+    /// cannot take them out of the way (rule 4).
+    pub(super) fn evict_unroutable(&mut self, now: Instant) {
+        let cannot_skip = self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq;
+        let has_more = !self.blocked.is_empty() || self.spool.cursor < self.next_seq;
+        let is_full = self.room() == 0 && has_more;
+        let is_stuck = cannot_skip || is_full || self.spool.is_failing();
+        if !is_stuck || !self.letters.is_empty() {
+            return;
+        }
+        let mut oldest = Vec::new();
+        for state in self.keys.states.values() {
+            if let Some(wait) = &state.wait
+                && wait.cause == WaitCause::NoSubscriber
+                && self.blocks_others(wait.cause, wait.since, now)
+            {
+                let first_skipped = state.skipped.first().copied().unwrap_or(u64::MAX);
+                let entries = state.queue.indices().map(|index| (self.entries[index].seq, index));
+                oldest.extend(entries.take_while(|(seq, _)| *seq < first_skipped));
+            }
+        }
+        oldest.sort_unstable();
+        for (_, index) in oldest.into_iter().take(READ_ROWS) {
+            self.dequeue(index, now);
+            let cause = DropCause::Unroutable;
+            let reason = "the message has no subscriber and was blocking other messages";
+            self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! What a route reports about itself (rule 10).
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::keys::WaitCause;
+use super::timers::SINK_IDLE;
+use super::{RouteCore, State};
+use crate::engine::ConnectionState;
+use crate::engine::breaker::CircuitBreaker;
+use crate::metrics::{BreakerState, RouteState};
+use crate::outcome::Reason;
+
+/// How long a route counts as flowing after its last message, and as failing after a failure.
+const RECENT: Duration = Duration::from_secs(10);
+/// How long a route counts as failing if it has delivered nothing since the failure.
+const FAILING: Duration = Duration::from_secs(60);
+
+/// The state of a route and the reason for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Status {
+    /// The state.
+    pub state: RouteState,
+    /// What the route waits for, or its last error. `None` if it is healthy.
+    pub reason: Option<Reason>,
+    /// Since when it has been waiting, if that is known.
+    pub since: Option<Instant>,
+}
+
+impl Status {
+    fn new(state: RouteState, reason: impl Into<Reason>, since: Option<Instant>) -> Self {
+        Self {
+            state,
+            reason: Some(reason.into()),
+            since,
+        }
+    }
+}
+
+impl RouteCore {
+    /// Returns the status, given the state of the source's connection and when that began.
+    pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {
+        use RouteState::{Blocked, Broken, Failing, Flowing, Idle, Paused, Retrying};
+
+        if self.paused {
+            return Status::new(Paused, "paused by an operator", None);
+        }
+        if self.halted {
+            let (since, error) = self.last_failure.clone().unzip();
+            let reason = format!(
+                "stopped at an undeliverable message ({}); retry it with `routes dead replay`",
+                error.unwrap_or_default()
+            );
+            return Status::new(Broken, reason, since);
+        }
+        let sink = (&self.sink.connection, self.outage.disconnected_at);
+        match ((&source.0, Some(source.1)), sink) {
+            ((ConnectionState::Failed(reason), since), _)
+            | (_, (ConnectionState::Failed(reason), since)) => {
+                return Status::new(Broken, reason.clone(), since);
+            }
+            ((ConnectionState::Reconnecting(reason), since), _)
+            | (_, (ConnectionState::Reconnecting(reason), since)) => {
+                return Status::new(Retrying, reason.clone(), since);
+            }
+            ((ConnectionState::Connected, _), (ConnectionState::Connected, _)) => {}
+        }
+        let oldest = self.oldest();
+        if self.are_dead_letters_full() {
+            return Status::new(Blocked, "the dead-letter queue is full", oldest);
+        }
+        if self.spool.is_failing() {
+            let reason = "the store is full; undelivered messages wait at the source";
+            return Status::new(Blocked, reason, oldest);
+        }
+        if self.breaker_state() != BreakerState::Closed {
+            let reason = "the circuit breaker is open after repeated failures";
+            return Status::new(Retrying, reason, oldest);
+        }
+        if let Some(reason) = self.current_failure(now) {
+            return Status::new(Failing, reason.clone(), None);
+        }
+        let waits = self.keys.states.values().filter_map(|key| key.wait.as_ref());
+        if let Some(wait) = waits.min_by_key(|wait| wait.since) {
+            let state = match wait.cause {
+                WaitCause::Unavailable | WaitCause::NoSubscriber => Blocked,
+                WaitCause::ConnectionLost => Retrying,
+            };
+            return Status::new(state, wait.reason.clone(), Some(wait.since));
+        }
+        let active_at = self.clock.active_at;
+        let awaits_answer = |(_, entry): (_, &super::Entry)| {
+            matches!(entry.state, State::InFlight { .. }) && entry.envelope.body.is_none()
+        };
+        if active_at + self.settings.silent_after <= now && self.entries.iter().any(awaits_answer) {
+            let reason = "the destination has not acknowledged the messages in flight";
+            return Status::new(Blocked, reason, Some(active_at));
+        }
+        if active_at + SINK_IDLE <= now && self.has_deliveries(now) {
+            let reason = "the destination is not accepting messages";
+            return Status::new(Blocked, reason, Some(active_at));
+        }
+        if !self.blocked.is_empty() {
+            let reason = "the buffer is full; applying backpressure to the source";
+            return Status::new(Blocked, reason, oldest);
+        }
+        let last = self.last_input.max(self.last_delivery);
+        let is_busy = oldest.is_some() || last.is_some_and(|at| now < at + RECENT);
+        Status {
+            state: if is_busy { Flowing } else { Idle },
+            reason: None,
+            since: None,
+        }
+    }
+
+    pub(super) fn current_failure(&self, now: Instant) -> Option<&Reason> {
+        let (at, reason) = self.last_failure.as_ref()?;
+        let has_recovered = self.last_delivery.is_some_and(|delivery| delivery > *at);
+        (now < *at + if has_recovered { RECENT } else { FAILING }).then_some(reason)
+    }
+
+    /// Returns when the oldest message in memory or in the spool arrived.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        let in_memory = self.entries.iter().map(|(_, entry)| entry.envelope.received_at);
+        in_memory.chain((self.spool.messages > 0).then_some(self.spool.oldest)).min()
+    }
+
+    pub(crate) const fn last_delivery(&self) -> Option<Instant> {
+        self.last_delivery
+    }
+
+    pub(crate) fn blocked_sources(&self) -> usize {
+        self.blocked.len()
+    }
+
+    pub(crate) fn breaker_state(&self) -> BreakerState {
+        let breaker = self.breaker.as_ref();
+        breaker.map_or(BreakerState::Closed, CircuitBreaker::state)
+    }
+}

@@ -1,0 +1,238 @@
+//! Everything that depends on time.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Entry, Phase, RouteCore, State};
+use crate::engine::breaker::CircuitBreaker;
+use crate::engine::settings::Overflow;
+use crate::outcome::{DropCause, Outcome};
+
+/// The interval of the periodic checks. They run only while the route holds messages.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// How long a new sink waits for the outcomes of the one it replaces.
+pub(super) const HANDOVER: Duration = Duration::from_secs(10);
+/// A sink that takes and completes nothing for this long is stalled rather than slow.
+pub(super) const SINK_IDLE: Duration = Duration::from_secs(2);
+/// How long the destination may be disconnected before the route suspends its sources.
+const SUSPEND_AFTER: Duration = Duration::from_secs(10);
+/// How long the route may make no progress before it suspends its sources. This is half of
+/// RabbitMQ's default consumer timeout, after which the broker would requeue again and again.
+const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
+
+/// The clock for a route's `timeout`. It stands still while the destination takes no messages.
+#[derive(Debug)]
+pub(super) struct RouteClock {
+    pub(super) elapsed: Duration,
+    updated_at: Instant,
+    /// When the sink last took or completed a message, or last had none to deal with.
+    pub(super) active_at: Instant,
+}
+
+impl RouteClock {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            elapsed: Duration::ZERO,
+            updated_at: now,
+            active_at: now,
+        }
+    }
+
+    pub(super) const fn sink_active(&mut self, now: Instant) {
+        self.active_at = now;
+    }
+}
+
+/// Decides when sources that read a queue stop consuming (rule 3).
+#[derive(Debug, Default)]
+pub(super) struct Outage {
+    pub(super) disconnected_at: Option<Instant>,
+    suspension: Option<Suspension>,
+    /// Whether sources were suspended since the last delivery. Each suspension costs the messages
+    /// that they hold a delivery attempt at the broker, so a flapping destination causes only one.
+    was_suspended: bool,
+    /// When the route was first seen to hold messages without making progress.
+    stuck_since: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Suspension {
+    /// Ends when the destination connects.
+    Disconnected,
+    /// Ends when a message is delivered.
+    Stalled,
+}
+
+impl Outage {
+    pub(super) const fn is_suspended(&self) -> bool {
+        self.suspension.is_some()
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.suspension == Some(Suspension::Stalled)
+    }
+}
+
+impl RouteCore {
+    /// Returns when `handle_timeout` must be called next.
+    pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let timers = [
+            self.next_tick,
+            self.keys.timers.first().map(|(at, _)| *at),
+            self.permit.wait_until(now),
+            self.breaker.as_ref().and_then(CircuitBreaker::poll_timeout),
+            self.spool.retry_at,
+            self.letters_retry_at,
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        self.advance_clock(now);
+        while let Some(&(at, key)) = self.keys.timers.first()
+            && at <= now
+        {
+            self.refresh_key(key, now);
+        }
+        if let Some(breaker) = &mut self.breaker {
+            breaker.handle_timeout(now);
+        }
+        self.spool.retry_at.take_if(|at| *at <= now);
+        self.letters_retry_at.take_if(|at| *at <= now);
+        if self.next_tick.take_if(|at| *at <= now).is_some() {
+            self.tick(now);
+        }
+    }
+
+    pub(super) fn needs_ticks(&self) -> bool {
+        let may_suspend = self.outage.disconnected_at.is_some() && !self.outage.was_suspended;
+        let may_suspend = may_suspend && !self.spools_outages() && self.phase == Phase::Running;
+        !self.entries.is_empty() || may_suspend || self.outage.is_stalled()
+    }
+
+    fn tick(&mut self, now: Instant) {
+        if self.handover.is_some_and(|(_, until)| until <= now) {
+            self.abandon_deliveries(self.epoch - 1, now);
+        }
+        if self.may_expire {
+            for index in self.select(|entry| self.is_expired(entry, now)) {
+                self.expire(index, now);
+            }
+            self.may_expire = self.settings.timeout.is_some()
+                || self.entries.iter().any(|(_, entry)| entry.deadline.is_some());
+        }
+        if self.settings.requests.is_none() {
+            self.spool_waiting(now);
+            self.unload_waiting(now);
+            self.evict_unroutable(now);
+        }
+        self.update_suspension(now);
+    }
+
+    pub(super) fn advance_clock(&mut self, now: Instant) {
+        if now <= self.clock.updated_at {
+            return;
+        }
+        if self.in_flight == 0 && self.next_queued().is_none() {
+            self.clock.active_at = now;
+        }
+        let from = std::mem::replace(&mut self.clock.updated_at, now);
+        if self.settings.timeout.is_some() && self.is_connected() && !self.halted {
+            let breaker = self.breaker.as_ref();
+            if breaker.is_none_or(|breaker| breaker.limit() == usize::MAX) {
+                let until = now.min(self.clock.active_at + SINK_IDLE);
+                self.clock.elapsed += until.saturating_duration_since(from);
+            }
+        }
+    }
+
+    fn is_expired(&self, entry: &Entry, now: Instant) -> bool {
+        let is_timed_out = |timeout| self.clock.elapsed - entry.clock >= timeout;
+        entry.state == State::Queued
+            && (entry.deadline.is_some_and(|at| at <= now)
+                || self.settings.timeout.is_some_and(is_timed_out))
+    }
+
+    /// Ends a queued message if its time is up, and returns whether it did.
+    pub(super) fn expire(&mut self, index: usize, now: Instant) -> bool {
+        if !self.is_expired(&self.entries[index], now) {
+            return false;
+        }
+        self.dequeue(index, now);
+        if self.entries[index].envelope.is_expired(now) {
+            self.finish(index, Outcome::Expired, now);
+        } else {
+            let reason = "the message was not delivered within the route's timeout".into();
+            let cause = DropCause::Expired;
+            self.reject(index, Outcome::Dropped(cause), cause, reason, now);
+        }
+        true
+    }
+
+    pub(super) fn connection_changed(&mut self, now: Instant) {
+        if !self.is_connected() {
+            self.outage.disconnected_at = Some(now);
+            return;
+        }
+        self.outage.disconnected_at = None;
+        self.clock.sink_active(now);
+        if self.outage.suspension == Some(Suspension::Disconnected) {
+            self.set_suspension(None);
+        }
+        for state in self.keys.states.values_mut() {
+            state.cautious_until = None;
+        }
+        self.retry_now(now);
+    }
+
+    pub(super) fn note_progress(&mut self) {
+        self.outage.was_suspended = false;
+        self.outage.stuck_since = None;
+        if self.outage.is_stalled() {
+            self.set_suspension(None);
+        }
+    }
+
+    /// Returns whether the route keeps consuming while its destination is disconnected.
+    fn spools_outages(&self) -> bool {
+        match self.settings.overflow {
+            Overflow::Block | Overflow::Reject => false,
+            Overflow::Spill => !self.spool.is_failing(),
+            Overflow::DropNewest | Overflow::DropOldest => true,
+        }
+    }
+
+    fn update_suspension(&mut self, now: Instant) {
+        if self.entries.is_empty() {
+            self.outage.stuck_since = None;
+            if self.outage.is_stalled() {
+                self.set_suspension(None);
+            }
+        }
+        if self.outage.is_suspended() {
+            return;
+        }
+        let is_down = self.outage.disconnected_at;
+        let is_down = is_down.is_some_and(|at| at + SUSPEND_AFTER <= now);
+        if is_down && !self.outage.was_suspended && !self.spools_outages() {
+            return self.set_suspension(Some(Suspension::Disconnected));
+        }
+        if self.sources.iter().all(|(_, source)| source.entries == 0) {
+            self.outage.stuck_since = None;
+        } else if *self.outage.stuck_since.get_or_insert(now) + STALLED_AFTER <= now {
+            self.set_suspension(Some(if self.is_connected() {
+                Suspension::Stalled
+            } else {
+                Suspension::Disconnected
+            }));
+        }
+    }
+
+    fn set_suspension(&mut self, suspension: Option<Suspension>) {
+        self.outage.was_suspended |= suspension.is_some();
+        self.outage.stuck_since = None;
+        self.outage.suspension = suspension;
+        self.notify_all();
+    }
+}

@@ -1,0 +1,127 @@
+//! The engine's interface to storage.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::envelope::Envelope;
+use crate::fabric::BoxFuture;
+use crate::outcome::{DropCause, Reason};
+
+/// The spool, dead letters and history of one route.
+///
+/// The spool is a set of rows, each identified by the sequence number of its message. The engine
+/// runs at most one call of each spool method at a time, and retries calls that fail.
+pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
+    /// Describes the rows that were in the spool when the process started.
+    fn recovered(&self) -> SpoolContents;
+
+    /// Receives the payload bytes of the messages that are only in the spool, for a quota.
+    fn set_spooled_bytes(&self, bytes: u64) {
+        let _: u64 = bytes;
+    }
+
+    /// Writes rows and syncs them. After an error, all or none of them may exist.
+    fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()>;
+
+    /// Reads the rows that exist of those asked for, in order.
+    fn read(&self, rows: Rows) -> StoreFuture<'_, Vec<SpoolRow>>;
+
+    /// Removes rows. Some may not exist.
+    fn remove(&self, rows: Vec<u64>) -> StoreFuture<'_, ()>;
+
+    /// Stores a dead letter durably. Several calls run at once.
+    fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()>;
+
+    /// Keeps delivered messages for replay, if there is room.
+    fn remember(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()>;
+}
+
+/// The result of a [`RouteStore`] call.
+pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreUnavailable>>;
+
+/// The error for a store that is full or failing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the store is full or failing")]
+pub struct StoreUnavailable;
+
+/// A summary of a spool's rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SpoolContents {
+    /// A range that contains all their sequence numbers.
+    pub range: Range<u64>,
+    /// The number of rows.
+    pub messages: u64,
+    /// Their payload bytes.
+    pub bytes: u64,
+}
+
+/// The rows to read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rows {
+    /// The first rows in a range, at most this many.
+    Range(Range<u64>, usize),
+    /// These rows.
+    List(Vec<u64>),
+}
+
+/// A row that was read.
+#[derive(Debug, Clone)]
+pub struct SpoolRow {
+    /// Its sequence number.
+    pub seq: u64,
+    /// Its message, or `None` if the row is damaged.
+    pub envelope: Option<Envelope>,
+}
+
+/// A message to dead-letter.
+#[derive(Debug, Clone)]
+pub struct DeadLetter {
+    /// The message.
+    pub envelope: Arc<Envelope>,
+    /// Why it failed.
+    pub cause: DropCause,
+    /// The error, for operators.
+    pub reason: Reason,
+    /// How often it was sent.
+    pub attempts: u32,
+    /// Its row in the spool. The store may remove it in the same write to make room.
+    pub row: Option<u64>,
+}
+
+/// An operation that the state machine needs the store to perform.
+#[derive(Debug)]
+pub(crate) enum StoreRequest {
+    Append(Vec<(u64, Arc<Envelope>)>),
+    Read(Rows),
+    Remove(Vec<u64>),
+    DeadLetter(u64, DeadLetter),
+    Remember(Vec<Arc<Envelope>>),
+}
+
+/// The result of a [`StoreRequest`].
+#[derive(Debug)]
+pub(crate) enum StoreEvent {
+    Appended(Result<(), StoreUnavailable>),
+    Read(Result<Vec<SpoolRow>, StoreUnavailable>),
+    Removed(Result<(), StoreUnavailable>),
+    DeadLettered(u64, Result<(), StoreUnavailable>),
+    Remembered,
+}
+
+impl StoreRequest {
+    pub(super) async fn run(self, store: &dyn RouteStore) -> StoreEvent {
+        match self {
+            Self::Append(rows) => StoreEvent::Appended(store.append(rows).await),
+            Self::Read(rows) => StoreEvent::Read(store.read(rows).await),
+            Self::Remove(rows) => StoreEvent::Removed(store.remove(rows).await),
+            Self::DeadLetter(seq, letter) => {
+                StoreEvent::DeadLettered(seq, store.dead_letter(letter).await)
+            }
+            Self::Remember(messages) => {
+                store.remember(messages).await;
+                StoreEvent::Remembered
+            }
+        }
+    }
+}

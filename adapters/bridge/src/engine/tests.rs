@@ -1,0 +1,523 @@
+//! Tests of the engine through its handles, in virtual time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::*;
+use crate::memory::MemoryRouteStore;
+use crate::metrics::RouteState;
+use crate::{Ack, AckAction, DropCause, Refusal, Topic, WEIDA};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A route with a store in memory. A message's tag is its one-byte payload.
+struct Route {
+    engine: Engine,
+    store: Arc<MemoryRouteStore>,
+    source: SourceHandle,
+    sink: SinkHandle,
+    acks: Vec<Ack>,
+    _driver: JoinSet<()>,
+}
+
+fn message(topic: &str, number: u8) -> Envelope {
+    let mut envelope = Envelope::new(Topic::new(&WEIDA, topic), vec![number].into(), Instant::now());
+    envelope.redeliverable = true;
+    envelope
+}
+
+fn numbers(deliveries: &[Delivery]) -> Vec<u8> {
+    deliveries.iter().map(|delivery| delivery.envelope.payload[0]).collect()
+}
+
+fn down() -> ConnectionState {
+    ConnectionState::Reconnecting("connection refused".into())
+}
+
+impl Route {
+    fn new(edit: impl FnOnce(&mut RouteSettings)) -> Self {
+        Self::on(Arc::default(), edit)
+    }
+
+    fn on(store: Arc<MemoryRouteStore>, edit: impl FnOnce(&mut RouteSettings)) -> Self {
+        let mut settings = RouteSettings {
+            dead_letter: DeadLetterTarget::Store,
+            can_spool: true,
+            ..RouteSettings::default()
+        };
+        edit(&mut settings);
+        let engine = Engine::new("r".into(), Some(Arc::<MemoryRouteStore>::clone(&store)));
+        let ends = engine.prepare(settings);
+        ends.activate();
+        let mut driver = JoinSet::new();
+        driver.spawn(engine.clone().run(CancellationToken::new()));
+        Self {
+            engine,
+            store,
+            source: ends.source(),
+            sink: ends.sink().unwrap(),
+            acks: Vec::new(),
+            _driver: driver,
+        }
+    }
+
+    fn push(&mut self, envelope: Envelope) {
+        self.source.push(Some(envelope.payload[0].into()), envelope);
+        while self.source.acks(&mut self.acks).now_or_never().is_some() {}
+    }
+
+    fn send(&mut self, topic: &str, numbers: impl IntoIterator<Item = u8>) {
+        numbers.into_iter().for_each(|number| self.push(message(topic, number)));
+    }
+
+    /// Lets the driver run, and returns the new acknowledgements.
+    async fn acks(&mut self) -> Vec<(u64, AckAction, Outcome)> {
+        while timeout(SECOND / 1000, self.source.acks(&mut self.acks)).await.is_ok() {}
+        let acks = self.acks.drain(..);
+        acks.map(|ack| (ack.tag, ack.action, ack.outcome)).collect()
+    }
+
+    /// Waits up to `limit` for deliveries.
+    async fn take_within(&mut self, limit: Duration) -> Vec<Delivery> {
+        let mut deliveries = Vec::new();
+        let _: Result<_, _> = timeout(limit, self.sink.recv_many(&mut deliveries, 1000)).await;
+        deliveries
+    }
+
+    async fn take(&mut self) -> Vec<Delivery> {
+        self.take_within(SECOND * 30).await
+    }
+
+    /// Answers the next batch, and returns its numbers.
+    async fn answer(&mut self, outcome: Outcome) -> Vec<u8> {
+        let deliveries = self.take().await;
+        let results = deliveries.iter().map(|delivery| (delivery.id, outcome.clone()));
+        self.sink.complete(results);
+        numbers(&deliveries)
+    }
+
+    async fn accept_all(&mut self) -> Vec<u8> {
+        let mut all = Vec::new();
+        while let batch @ [_, ..] = &*self.answer(Outcome::Accepted).await {
+            all.extend(batch);
+        }
+        assert_eq!(self.engine.counters().difference(), 0);
+        all
+    }
+
+    fn state(&self) -> RouteState {
+        self.engine.status(Instant::now()).state
+    }
+
+    fn letters(&self) -> Vec<(u8, DropCause)> {
+        let letters = self.store.dead_letters().into_iter();
+        letters.map(|letter| (letter.envelope.payload[0], letter.cause)).collect()
+    }
+}
+
+fn holds_two(overflow: Overflow) -> Route {
+    Route::new(|s| (s.buffer_messages, s.max_in_flight, s.overflow) = (1, 1, overflow))
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_route_follows_its_overflow_policy() {
+    let dropped = |tag| (tag, AckAction::Acknowledge, Outcome::Dropped(DropCause::QueueFull));
+    let refused = (3, AckAction::Reject, Outcome::Refused(Refusal::QueueFull));
+    for (overflow, acks, delivered) in [
+        (Overflow::Block, vec![], vec![1, 2, 3]),
+        (Overflow::Reject, vec![refused], vec![1, 2]),
+        (Overflow::DropNewest, vec![dropped(3)], vec![1, 2]),
+        (Overflow::DropOldest, vec![dropped(1)], vec![2, 3]),
+    ] {
+        let mut route = holds_two(overflow);
+        route.send("a", 1..=3);
+        assert_eq!(route.acks().await, acks, "{overflow:?}");
+        assert_eq!(route.accept_all().await, delivered, "{overflow:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_sources_take_turns() {
+    let mut route = holds_two(Overflow::Block);
+    route.send("a", 1..=5);
+    let mut other = route.source.fork();
+    (11..=12).for_each(|number| other.push(None, message("b", number)));
+    assert!(other.acks(&mut Vec::new()).now_or_never().is_none());
+    assert_eq!((route.source.backlog(), route.state()), (3, RouteState::Blocked));
+    assert_eq!(route.accept_all().await, [1, 2, 3, 11, 4, 12, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn buffer_is_limited_by_bytes_and_by_memory_pressure() {
+    let mut route = Route::new(|s| s.buffer_bytes = 1);
+    route.send("a", 1..=2);
+    assert_eq!(route.source.backlog(), 1);
+
+    let mut route = Route::new(|_| {});
+    route.engine.set_memory_limit(Some(0));
+    route.send("a", [1]);
+    assert!(route.take().await.is_empty());
+    route.engine.set_memory_limit(None);
+    assert_eq!(route.accept_all().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unavailable_destination_is_retried_for_ever_and_blocks_no_other_key() {
+    let mut route = Route::new(|_| {});
+    route.send("full", 1..=2);
+    assert_eq!(route.answer(Outcome::Unavailable).await, [1, 2]);
+    for _ in 0..100 {
+        let probe = route.take().await;
+        assert_eq!((numbers(&probe), probe[0].attempt), (vec![1], 0));
+        route.sink.fail(probe[0].id, Outcome::Unavailable, "queue `q` is full");
+    }
+    let status = route.engine.status(Instant::now());
+    assert_eq!(status.reason.as_deref(), Some("queue `q` is full"));
+    assert!(status.since.unwrap().elapsed() > SECOND * 200);
+    route.send("other", [3]);
+    assert_eq!(route.accept_all().await, [3, 1, 2]);
+    assert_eq!(route.letters(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn poison_message_is_isolated_and_dead_lettered() {
+    let mut route = Route::new(|_| {});
+    route.send("a", 1..=3);
+    assert_eq!(route.answer(Outcome::Indeterminate).await, [1, 2, 3]);
+    assert_eq!(route.answer(Outcome::Indeterminate).await, [1, 2, 3]);
+    assert_eq!(route.answer(Outcome::Accepted).await, [1]);
+    assert_eq!(route.answer(Outcome::Indeterminate).await, [2]);
+    assert_eq!(route.answer(Outcome::Indeterminate).await, [2]);
+    assert_eq!(route.state(), RouteState::Failing);
+    assert_eq!(route.accept_all().await, [3]);
+    assert_eq!(route.letters(), [(2, DropCause::AttemptsExhausted)]);
+    assert_eq!(route.state(), RouteState::Idle);
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_once_message_is_not_resent_after_it_may_have_arrived() {
+    let mut route = Route::new(|s| s.at_most_once = true);
+    route.send("a", [1]);
+    assert_eq!(route.answer(Outcome::Unavailable).await, [1]);
+    assert_eq!(route.answer(Outcome::Indeterminate).await, [1]);
+    assert_eq!(route.acks().await, [(1, AckAction::Acknowledge, Outcome::Indeterminate)]);
+    assert!(route.take().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_without_a_subscriber_follows_on_unroutable() {
+    for (policy, expected) in [
+        (Unroutable::Retry, [1, 0, 0, 0]),
+        (Unroutable::Filter, [0, 1, 0, 0]),
+        (Unroutable::Drop, [0, 0, 1, 0]),
+        (Unroutable::DeadLetter, [0, 0, 0, 1]),
+    ] {
+        let mut route = Route::new(|s| s.on_unroutable = policy);
+        route.send("a", [1]);
+        route.answer(Outcome::Dropped(DropCause::NoSubscriber)).await;
+        route.accept_all().await;
+        let c = route.engine.counters();
+        let counted = [c.delivered, c.filtered, c.dropped.total(), c.dead_lettered.total()];
+        assert_eq!(counted, expected, "{policy:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_others() {
+    let mut route = holds_two(Overflow::Block);
+    route.store.set_full(true);
+    route.send("absent", 1..=2);
+    route.send("present", [3]);
+    route.sink.set_has_consumers(false);
+    for _ in 0..20 {
+        assert_eq!(route.answer(Outcome::Dropped(DropCause::NoSubscriber)).await, [1]);
+    }
+    route.sink.set_has_consumers(true);
+    sleep(SECOND).await;
+    route.store.set_full(false);
+    sleep(SECOND).await;
+    assert_eq!(route.letters(), [1, 2].map(|number| (number, DropCause::Unroutable)));
+    assert_eq!(route.accept_all().await, [3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
+    for refuses in [false, true] {
+        let mut route = Route::new(|s| s.refuse_when_dead_letters_full = refuses);
+        route.store.set_full(true);
+        route.send("a", [1]);
+        route.answer(Outcome::Refused(Refusal::TooLarge)).await;
+        let refused = (1, AckAction::Reject, Outcome::Dropped(DropCause::StoreFull));
+        assert_eq!(route.acks().await, Vec::from_iter(refuses.then_some(refused)));
+        route.send("a", [2]);
+        assert_eq!(route.source.backlog(), usize::from(!refuses));
+        route.store.set_full(false);
+        assert_eq!(route.accept_all().await, [2]);
+        assert_eq!(route.letters().len(), usize::from(!refuses));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_route_retries_its_message_first_when_resumed() {
+    let mut route = Route::new(|s| (s.dead_letter, s.ordering) = (DeadLetterTarget::Stop, Ordering::Total));
+    route.send("a", 1..=2);
+    assert_eq!(route.answer(Outcome::Refused(Refusal::Rejected)).await, [1]);
+    assert!(route.take().await.is_empty());
+    assert_eq!((route.state(), route.acks().await), (RouteState::Broken, vec![]));
+    route.engine.resume();
+    assert_eq!(route.accept_all().await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_stands_still_during_an_outage_but_expiry_does_not() {
+    let mut route = Route::new(|s| s.timeout = Some(SECOND * 5));
+    route.sink.set_state(down());
+    route.send("a", [1]);
+    route.push(Envelope {
+        expires_at: Some(Instant::now() + SECOND),
+        ..message("a", 2)
+    });
+    sleep(SECOND * 60).await;
+    assert_eq!(route.acks().await, [(2, AckAction::Reject, Outcome::Expired)]);
+    route.sink.set_state(ConnectionState::Connected);
+    let started = Instant::now();
+    while !route.answer(Outcome::Unavailable).await.is_empty() {
+        assert!(started.elapsed() < SECOND * 6);
+    }
+    assert_eq!(route.letters(), [(1, DropCause::Expired)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn flapping_destination_suspends_its_source_once() {
+    let mut route = Route::new(|_| {});
+    route.send("a", 1..=2);
+    let mut suspensions = 0;
+    for _ in 0..10 {
+        route.sink.set_state(down());
+        sleep(SECOND * 30).await;
+        route.acks().await;
+        suspensions += u32::from(route.source.is_suspended());
+        route.sink.set_state(ConnectionState::Connected);
+    }
+    assert_eq!(suspensions, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_route_returns_its_messages_and_keeps_a_probe() {
+    let mut route = Route::new(|_| {});
+    route.send("a", 1..=3);
+    while !route.source.is_suspended() {
+        route.answer(Outcome::Unavailable).await;
+        route.acks().await;
+    }
+    route.source.recall();
+    let returned = [1, 2, 3].map(|tag| (tag, AckAction::Requeue, Outcome::Unavailable));
+    assert_eq!(route.acks().await, returned);
+    assert_eq!(route.accept_all().await, [1]);
+    route.acks().await;
+    assert!(!route.source.is_suspended());
+}
+
+#[tokio::test(start_paused = true)]
+async fn spool_survives_a_restart_in_order() {
+    let mut route = holds_two(Overflow::Spill);
+    route.send("a", 1..=20);
+    let stored = (1..=20).map(|tag| (tag, AckAction::Acknowledge, Outcome::Stored));
+    assert_eq!(route.acks().await, stored.collect::<Vec<_>>());
+
+    // The new configuration no longer spills, so its messages wait for the old ones.
+    let mut route = Route::on(route.store, |_| {});
+    route.send("a", [21]);
+    assert_eq!(route.accept_all().await, (1..=21).collect::<Vec<_>>());
+    assert_eq!(route.store.recovered().messages, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
+    let mut route = holds_two(Overflow::Spill);
+    route.store.set_full(true);
+    route.send("a", 1..=6);
+    assert_eq!((route.acks().await, route.state()), (vec![], RouteState::Blocked));
+    assert_eq!(route.accept_all().await, [1, 2, 3, 4, 5, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spooled_at_most_once_message_loses_its_row_before_it_is_sent() {
+    let mut route = Route::new(|s| (s.overflow, s.at_most_once) = (Overflow::Spill, true));
+    route.sink.set_state(down());
+    route.send("a", 1..=2);
+    route.acks().await;
+    assert_eq!(route.store.recovered().messages, 2);
+    route.sink.set_state(ConnectionState::Connected);
+    assert_eq!(numbers(&route.take().await), [1, 2]);
+    assert_eq!(route.store.recovered().messages, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_spools_what_its_source_would_not_redeliver() {
+    let mut route = Route::new(|_| {});
+    route.sink.set_state(down());
+    route.send("a", [1]);
+    route.source.push(None, Envelope {
+        redeliverable: false,
+        ..message("b", 2)
+    });
+    route.acks().await;
+    route.engine.drain();
+    sleep(SECOND).await;
+    route.engine.close();
+    assert_eq!(route.acks().await, [(1, AckAction::Requeue, Outcome::Unavailable)]);
+    let counters = route.engine.counters();
+    assert_eq!((counters.requeued, counters.spooled, counters.dropped.total()), (1, 1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_sink_starts_after_the_old_one_has_finished() {
+    let mut route = Route::new(|_| {});
+    route.send("a", 1..=2);
+    let sent = route.take().await;
+    route.send("a", [3]);
+    drop(route.engine.prepare(RouteSettings::default()).sink());
+    assert!(route.sink.is_pending(sent[0].id), "an unused configuration changes nothing");
+
+    let ends = route.engine.prepare(RouteSettings::default());
+    ends.activate();
+    let mut old = std::mem::replace(&mut route.sink, ends.sink().unwrap());
+    assert_eq!(old.recv_many(&mut Vec::new(), 1).await, None);
+    old.set_state(down());
+    old.complete([(sent[0].id, Outcome::Accepted)]);
+    assert!(route.take_within(SECOND).await.is_empty());
+    drop(old);
+    assert_eq!(route.accept_all().await, [2, 3]);
+    assert_eq!(route.state(), RouteState::Idle);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explicit_ordering_sends_one_at_a_time_to_a_sink_that_reorders() {
+    for (ordering, first) in [(Ordering::None, vec![1, 2, 3]), (Ordering::PerKey, vec![1, 3])] {
+        let mut route = Route::new(|s| s.ordering = ordering);
+        route.sink.set_preserves_order(false);
+        route.send("a", 1..=2);
+        route.send("b", [3]);
+        assert_eq!(numbers(&route.take().await), first);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_of_a_tenant_share_its_rate() {
+    let rate = Rate {
+        per_second: 10,
+        burst: 1,
+    };
+    let shared = Arc::new(RateLimiter::new(rate));
+    let started = Instant::now();
+    let run = async |edit: &dyn Fn(&mut RouteSettings)| {
+        let mut route = Route::new(edit);
+        route.send("a", 0..20);
+        for _ in 0..20 {
+            assert_eq!(route.answer(Outcome::Accepted).await.len(), 1);
+        }
+        (started.elapsed().as_millis() + 500) / 1000
+    };
+    let own = |s: &mut RouteSettings| s.rate = Some(rate);
+    let tenant = |s: &mut RouteSettings| s.tenant_rate = Some(Arc::clone(&shared));
+    assert_eq!(tokio::join!(run(&own), run(&tenant), run(&tenant)), (2, 4, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn breaker_opens_after_failures_and_closes_after_probes() {
+    let mut route = Route::new(|s| {
+        s.breaker = Some(BreakerSettings {
+            failures: 3,
+            open_for: SECOND * 10,
+            probes: 2,
+        });
+    });
+    for number in 1..=3 {
+        route.send(&number.to_string(), [number]);
+    }
+    route.answer(Outcome::Unavailable).await;
+    assert_eq!(route.engine.breaker_state(), BreakerState::Open);
+    assert!(route.take_within(SECOND * 9).await.is_empty());
+    assert_eq!(route.answer(Outcome::Accepted).await, [1, 2]);
+    assert_eq!(route.engine.breaker_state(), BreakerState::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_is_suppressed_only_after_the_first_copy_was_delivered() {
+    let mut route = Route::new(|s| {
+        s.dedup = Some(DedupSettings {
+            window: SECOND * 60,
+            entries: 10,
+            header: "id".into(),
+        });
+    });
+    let copy = |topic, number| {
+        let mut envelope = message(topic, number);
+        envelope.meta.push("id", "same").unwrap();
+        envelope
+    };
+    (1..=3).for_each(|number| route.push(copy("a", number)));
+    assert_eq!(route.answer(Outcome::Refused(Refusal::Rejected)).await, [1]);
+    route.push(copy("other", 4));
+    assert_eq!(route.accept_all().await, [2, 4]);
+    assert_eq!(route.engine.counters().duplicates_suppressed, 1);
+    sleep(SECOND * 60).await;
+    route.push(copy("a", 5));
+    assert_eq!(route.accept_all().await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_returns_the_messages_and_the_route_goes_on() {
+    let mut route = Route::new(|_| {});
+    route.send("a", [1]);
+    route.engine.update(|_, _| panic!("a planted bug"));
+    assert_eq!(route.acks().await, [(1, AckAction::Requeue, Outcome::Unavailable)]);
+    route.send("a", [2]);
+    assert_eq!(route.accept_all().await, [2]);
+}
+
+fn requests(idempotent: bool) -> Route {
+    Route::new(|s| {
+        (s.max_in_flight, s.at_most_once) = (1, !idempotent);
+        s.requests = Some(RequestSettings {
+            timeout: SECOND * 10,
+            idempotent,
+            attempt_timeout: Some(SECOND),
+        });
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_times_out_whether_it_was_sent_or_still_waiting() {
+    let mut route = requests(false);
+    route.send("a", 1..=2);
+    assert_eq!(numbers(&route.take().await), [1]);
+    sleep(SECOND * 10).await;
+    let outcomes: Vec<_> = route.acks().await.into_iter().map(|ack| ack.2).collect();
+    assert_eq!(outcomes, [Outcome::Indeterminate, Outcome::Dropped(DropCause::Expired)]);
+    let counters = route.engine.counters();
+    assert_eq!((counters.received, counters.dropped.total(), counters.difference()), (2, 2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idempotent_request_is_retried_and_counted_once() {
+    let mut route = requests(true);
+    route.send("a", [1]);
+    let unanswered = route.take().await;
+    for _ in 0..2 {
+        sleep(SECOND).await;
+        route.acks().await;
+    }
+    assert!(!route.sink.is_pending(unanswered[0].id));
+    let reply = Outcome::Reply(Box::default());
+    assert_eq!(route.answer(reply.clone()).await, [1]);
+    assert_eq!(route.acks().await, [(1, AckAction::Acknowledge, reply)]);
+    let counters = route.engine.counters();
+    assert_eq!((counters.received, counters.delivered, counters.queued), (1, 1, 0));
+}

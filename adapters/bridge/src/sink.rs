@@ -1,0 +1,191 @@
+//! The sink's end of a route.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::time::Instant;
+
+use crate::engine::{ConnectionState, End, Ends};
+use crate::envelope::Envelope;
+use crate::outcome::{DropCause, Outcome, Reason};
+
+/// Identifies one attempt to deliver a message. Completing it a second time has no effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct DeliveryId {
+    pub(crate) serial: u64,
+    pub(crate) index: usize,
+}
+
+/// A message for the sink to send. The sink must complete it.
+#[derive(Debug, Clone)]
+pub struct Delivery {
+    /// The ID to complete the delivery with. IDs increase in the order of delivery.
+    pub id: DeliveryId,
+    /// The message.
+    pub envelope: Arc<Envelope>,
+    /// The hash of the ordering key. Messages with the same key must be sent in order.
+    pub key: u64,
+    /// How many earlier attempts may have reached the destination.
+    pub attempt: u32,
+    /// When the request times out or the message expires.
+    pub deadline: Option<Instant>,
+}
+
+/// Receives a route's messages and reports their outcomes.
+///
+/// | Outcome | The route |
+/// | --- | --- |
+/// | a level, a reply, `Fanned` with copies | acknowledges the source |
+/// | `Unavailable`, or `Refused` for a limit | retries with backoff, for as long as it takes |
+/// | no subscriber, unknown endpoint | follows `on_unroutable` |
+/// | any other `Refused` or `Dropped` | dead-letters the message |
+/// | `Indeterminate` | resends it, and dead-letters it if it keeps ending connections |
+///
+/// The route sends several messages of one key at once. To keep them in order, a sink sends them as
+/// received, and when it turns one back it also turns back the later ones of that key that it has
+/// not sent. The route does not time out a delivery, so it never sends a second copy while the sink
+/// holds the first.
+///
+/// Dropping the handle makes all outstanding deliveries indeterminate.
+#[derive(Debug)]
+pub struct SinkHandle {
+    completer: Completer,
+}
+
+/// Completes deliveries from any task.
+#[derive(Debug, Clone)]
+pub struct Completer {
+    ends: Ends,
+}
+
+impl SinkHandle {
+    pub(crate) const fn new(ends: Ends) -> Self {
+        Self {
+            completer: Completer { ends },
+        }
+    }
+
+    /// Appends up to `max` messages to `out` and returns how many.
+    ///
+    /// Returns `None` once the route has been closed or has another sink. Outstanding deliveries
+    /// can still be completed then. With `max` 0 it only waits for that.
+    pub fn poll_recv_many(
+        &mut self,
+        cx: &mut Context<'_>,
+        out: &mut Vec<Delivery>,
+        max: usize,
+    ) -> Poll<Option<usize>> {
+        self.completer.ends.poll_take(cx, out, max)
+    }
+
+    /// Waits until [`poll_recv_many`](Self::poll_recv_many) is ready.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> Option<usize> {
+        poll_fn(|cx| self.poll_recv_many(cx, out, max)).await
+    }
+
+    /// Returns a handle that completes deliveries from another task.
+    #[must_use]
+    pub fn completer(&self) -> Completer {
+        self.completer.clone()
+    }
+}
+
+impl std::ops::Deref for SinkHandle {
+    type Target = Completer;
+
+    fn deref(&self) -> &Completer {
+        &self.completer
+    }
+}
+
+impl Drop for SinkHandle {
+    fn drop(&mut self) {
+        let ends = &self.completer.ends;
+        ends.engine().update(|shared, now| {
+            shared.core.abandon_deliveries(ends.epoch(), now);
+        });
+    }
+}
+
+impl Completer {
+    /// Reports the outcomes of a batch. The route is locked while `results` is iterated, so the
+    /// iterator must not call into the route.
+    pub fn complete(&self, results: impl IntoIterator<Item = (DeliveryId, Outcome)>) {
+        let mut results = results.into_iter().peekable();
+        if results.peek().is_none() {
+            return;
+        }
+        self.ends.engine().update(|shared, now| {
+            for (id, outcome) in results {
+                shared.core.complete(id, outcome, None, now);
+            }
+        });
+    }
+
+    /// Reports an outcome with a reason for the route's status and the dead letter.
+    pub fn fail(&self, id: DeliveryId, outcome: Outcome, reason: impl Into<Reason>) {
+        let reason = Some(reason.into());
+        self.ends.engine().update(|shared, now| {
+            shared.core.complete(id, outcome, reason, now);
+        });
+    }
+
+    /// Returns whether the route still waits for the outcome of a delivery. It does not after a
+    /// request has timed out or was cancelled.
+    #[must_use]
+    pub fn is_pending(&self, id: DeliveryId) -> bool {
+        self.ends.engine().lock().core.is_pending(id)
+    }
+
+    /// Reports the state of the connection to the destination.
+    pub fn set_state(&self, state: ConnectionState) {
+        self.ends.set_state(End::Sink, state);
+    }
+
+    /// Ends the backoff of all waiting messages, because a subscriber or room has appeared.
+    pub fn retry_now(&self) {
+        let engine = self.ends.engine();
+        engine.update(|shared, now| shared.core.retry_now(now));
+    }
+
+    /// Reports whether any consumer could take messages now. If so, messages that wait for another
+    /// consumer move to the spool, where they do not fill the source's window.
+    pub fn set_has_consumers(&self, any: bool) {
+        self.ends.edit_sink(|sink| sink.has_consumers = Some(any));
+    }
+
+    /// Reports whether messages arrive in the order in which they are sent, which is the default.
+    /// If not, a route with an explicit `ordering` sends one message per key at a time.
+    pub fn set_preserves_order(&self, preserves: bool) {
+        self.ends.edit_sink(|sink| sink.preserves_order = preserves);
+    }
+
+    /// Dead-letters a message that the sink took responsibility for and cannot deliver after all.
+    ///
+    /// Returns `DeadLettered`, `Dropped` if the route keeps no dead letters, or `Unavailable` if
+    /// the caller should keep the message and try again later.
+    ///
+    /// # Cancel safety
+    /// The message may still be dead-lettered after the future is dropped.
+    pub async fn dead_letter(
+        &self,
+        mut envelope: Envelope,
+        cause: DropCause,
+        reason: impl Into<Reason>,
+    ) -> Outcome {
+        envelope.redeliverable = true;
+        let mut source = self.ends.replay_source();
+        source.reject(Some(0), envelope, cause, reason);
+        let mut acks = Vec::new();
+        loop {
+            source.acks(&mut acks).await;
+            if let Some(ack) = acks.pop() {
+                return ack.outcome;
+            }
+        }
+    }
+}

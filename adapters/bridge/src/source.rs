@@ -1,0 +1,328 @@
+//! The source's end of a route.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use crate::body::Streaming;
+use crate::engine::request::OpenRequests;
+use crate::engine::state::{Offer, SourceId, SourceOptions};
+use crate::engine::{ConnectionState, End, Ends, RouteFilter};
+use crate::envelope::Envelope;
+use crate::outcome::{DropCause, Outcome, Reason};
+
+/// A number that a source chooses to identify a message until it is acknowledged.
+pub type AckTag = u64;
+
+/// The result for one tagged message.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Ack {
+    /// The tag that the message was pushed with.
+    pub tag: AckTag,
+    /// What the source must do.
+    pub action: AckAction,
+    /// The outcome, for a reason code or a reply.
+    pub outcome: Outcome,
+}
+
+/// What a source does with a message that its route has finished with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AckAction {
+    /// Acknowledge it. It was delivered, stored, dead-lettered, or removed by a configured rule.
+    Acknowledge,
+    /// Tell the sender that it was refused. A queue's own dead-lettering applies.
+    Reject,
+    /// Do not acknowledge it. The sender still owns it and should send it again.
+    Requeue,
+}
+
+/// Feeds messages into a route and receives their acknowledgements.
+///
+/// Use one handle per session, link or consumer. [`push`](Self::push) adds messages to the handle's
+/// backlog, and [`poll_acks`](Self::poll_acks) hands them to the route. A route that is full leaves
+/// them in the backlog, which the caller must bound with its protocol's window or by not reading.
+///
+/// Dropping the handle gives up the backlog and cancels open requests. Messages that the route has
+/// admitted are still delivered.
+pub struct SourceHandle {
+    ends: Ends,
+    /// Allocated on first use, because most sessions use few of their listener's routes.
+    active: Option<Box<Active>>,
+    options: SourceOptions,
+    suspended: bool,
+    paused: bool,
+}
+
+struct Active {
+    id: SourceId,
+    filter: (u64, Option<Arc<dyn RouteFilter>>),
+    /// Messages pushed since the last call into the route.
+    pushed: VecDeque<Offer>,
+    /// Counts and payload bytes of `pushed` and of the backlog inside the route.
+    backlog: (usize, usize),
+    outstanding: usize,
+    requests: Option<OpenRequests>,
+}
+
+impl SourceHandle {
+    pub(crate) const fn new(ends: Ends, options: SourceOptions) -> Self {
+        Self {
+            ends,
+            active: None,
+            options,
+            suspended: false,
+            paused: false,
+        }
+    }
+
+    /// Creates another handle for the same route, with an empty backlog.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self::new(self.ends.clone(), self.options)
+    }
+
+    /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
+    pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
+        let offer = self.filter(tag, envelope);
+        self.enqueue(offer);
+    }
+
+    /// Adds a message that the adapter could not convert. The route counts it and dead-letters
+    /// `remains` before it reports `tag`.
+    pub fn reject(
+        &mut self,
+        tag: Option<AckTag>,
+        remains: Envelope,
+        cause: DropCause,
+        reason: impl Into<Reason>,
+    ) {
+        let mut offer = Offer::new(tag, remains);
+        offer.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
+        self.enqueue(offer);
+    }
+
+    /// Counts a message that ended in the adapter.
+    pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
+        self.ends.engine().discard(payload_bytes, outcome);
+    }
+
+    /// Hands the backlog to the route and appends finished messages to `out`.
+    ///
+    /// Returns `Ready` if it appended any, if the backlog shrank, or if
+    /// [`is_suspended`](Self::is_suspended) changed. Call it again until it returns `Pending`.
+    pub fn poll_acks(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) -> Poll<()> {
+        let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        let (acks_before, backlog_before) = (out.len(), active.backlog.0);
+        let mut admitted = Vec::new();
+        let polled = engine.update(|shared, now| {
+            shared.core.offer(active.id, &mut active.pushed, now);
+            shared.register_source(active.id, cx.waker());
+            let backlog = shared.core.poll_source(active.id, out, &mut admitted);
+            (backlog, shared.core.is_suspended(), shared.core.is_paused())
+        });
+        let Some((backlog, suspended, paused)) = polled else {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        };
+        active.backlog = backlog;
+        for offer in admitted {
+            let requests = active.requests.get_or_insert_default();
+            requests.start(&self.ends, offer);
+        }
+        if let Some(requests) = &mut active.requests {
+            requests.poll(cx, out);
+        }
+        let acks = out.len() - acks_before;
+        active.outstanding -= acks;
+        let changed = (self.suspended, self.paused) != (suspended, paused);
+        (self.suspended, self.paused) = (suspended, paused);
+        if acks > 0 || backlog.0 < backlog_before || changed {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    /// Waits until [`poll_acks`](Self::poll_acks) is ready.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn acks(&mut self, out: &mut Vec<Ack>) {
+        poll_fn(|cx| self.poll_acks(cx, out)).await;
+    }
+
+    /// Returns the number of messages that the route had not admitted at the last poll, plus those
+    /// pushed since.
+    #[must_use]
+    pub fn backlog(&self) -> usize {
+        self.active.as_ref().map_or(0, |active| active.backlog.0)
+    }
+
+    /// Returns the size of the backlog's payloads, topics and headers.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> usize {
+        self.active.as_ref().map_or(0, |active| active.backlog.1)
+    }
+
+    /// Returns the number of tags that have not been reported.
+    #[must_use]
+    pub fn outstanding(&self) -> usize {
+        self.active.as_ref().map_or(0, |active| active.outstanding)
+    }
+
+    /// Drops the at-most-once messages in the backlog, except the oldest `keep`, and returns how
+    /// many it dropped. They are counted as `queue_full`.
+    pub fn shed(&mut self, keep: usize) -> usize {
+        let Some(active) = &mut self.active else {
+            return 0;
+        };
+        let shed = self.ends.engine().update(|shared, now| {
+            shared.core.offer(active.id, &mut active.pushed, now);
+            let shed = shared.core.shed(active.id, keep, now);
+            active.backlog = shared.core.backlog(active.id);
+            shed
+        });
+        shed.unwrap_or(0)
+    }
+
+    /// Returns whether, at the last poll, the route was paused or closed, or its destination had
+    /// been unavailable for a while. A flapping destination suspends its sources only once.
+    ///
+    /// A source that reads a queue should then stop consuming, call [`recall`](Self::recall), and
+    /// return the messages to the queue so that another consumer can take them.
+    #[must_use]
+    pub const fn is_suspended(&self) -> bool {
+        self.suspended
+    }
+
+    /// Returns whether the route was paused at the last poll.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    /// Takes back the redeliverable messages that are not at the sink, and reports them as
+    /// [`AckAction::Requeue`]. Those at the sink finish, but are not retried.
+    pub fn recall(&mut self) {
+        let Some(active) = &mut self.active else {
+            return;
+        };
+        if let Some(requests) = &mut active.requests {
+            requests.recall();
+        }
+        self.ends.engine().update(|shared, now| {
+            shared.core.recall(active.id, &mut active.pushed, now);
+        });
+    }
+
+    /// Recalls all messages and forgets their tags. Call this when the connection to the source is
+    /// lost and the source will redeliver what was not acknowledged.
+    pub fn reset(&mut self) {
+        self.recall();
+        self.release();
+    }
+
+    /// Makes the route spool this source's messages, and acknowledge them as stored, whenever it
+    /// cannot deliver them promptly. This is for a source whose acknowledgements hold up another
+    /// route's. It has no effect without a durable store.
+    pub fn set_parking(&mut self, on: bool) {
+        if std::mem::replace(&mut self.options.parking, on) == on {
+            return;
+        }
+        if let Some(active) = &self.active {
+            self.ends.engine().update(|shared, now| {
+                shared.core.set_source_options(active.id, self.options, now);
+            });
+        }
+    }
+
+    /// Reports the state of the connection to the source.
+    pub fn set_state(&self, state: ConnectionState) {
+        self.ends.set_state(End::Source, state);
+    }
+
+    /// Returns the limits for streamed bodies, if the route accepts them.
+    #[must_use]
+    pub fn streaming(&self) -> Option<&Streaming> {
+        self.ends.streaming()
+    }
+
+    /// Runs the route's filter, in the caller's task and outside the route's lock.
+    pub(crate) fn filter(&mut self, tag: Option<AckTag>, mut envelope: Envelope) -> Offer {
+        let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        engine.refresh_filter(&mut active.filter);
+        let Some(filter) = &active.filter.1 else {
+            return Offer::new(tag, envelope);
+        };
+        let filtered = catch_unwind(AssertUnwindSafe(|| {
+            let span = filter.start_span(&mut envelope);
+            if self.options.replay {
+                return (span, Ok(()));
+            }
+            (span, filter.apply(&mut envelope))
+        }));
+        let (span, verdict) = filtered.unwrap_or_else(|_panic| {
+            let outcome = Outcome::Dropped(DropCause::Internal);
+            (None, Err((outcome, "the route's filter panicked".into())))
+        });
+        let mut offer = Offer::new(tag, envelope);
+        offer.verdict = verdict.err().map(Box::new);
+        offer.span = span;
+        offer
+    }
+
+    pub(crate) fn enqueue(&mut self, offer: Offer) {
+        let (_, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        active.outstanding += usize::from(offer.tag.is_some());
+        active.backlog.0 += 1;
+        active.backlog.1 += offer.size;
+        active.pushed.push_back(offer);
+    }
+
+    fn activate<'a>(
+        ends: &'a Ends,
+        active: &'a mut Option<Box<Active>>,
+        options: SourceOptions,
+    ) -> (&'a crate::Engine, &'a mut Active) {
+        let active = active.get_or_insert_with(|| {
+            Box::new(Active {
+                id: ends.engine().lock().core.add_source(options),
+                filter: (0, None),
+                pushed: VecDeque::new(),
+                backlog: (0, 0),
+                outstanding: 0,
+                requests: None,
+            })
+        });
+        (ends.engine(), active)
+    }
+
+    fn release(&mut self) {
+        let Some(mut active) = self.active.take() else {
+            return;
+        };
+        self.ends.engine().update(|shared, now| {
+            shared.core.offer(active.id, &mut active.pushed, now);
+            shared.remove_source(active.id, now);
+        });
+    }
+}
+
+impl Drop for SourceHandle {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl fmt::Debug for SourceHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SourceHandle")
+            .field("route", self.ends.engine().id())
+            .field("backlog", &self.backlog())
+            .field("outstanding", &self.outstanding())
+            .finish()
+    }
+}

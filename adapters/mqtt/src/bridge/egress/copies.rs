@@ -1,0 +1,75 @@
+//! Derives the outcome of a routed message from what became of its copies.
+
+use weida_bridge::{DropCause, Outcome, Refusal};
+
+use crate::router::{Placements, Status};
+
+/// Where the copies of one message went.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Copies {
+    pub(super) placements: Placements,
+    /// Whether the message is now the retained message of its topic.
+    pub(super) retained: bool,
+    /// Whether a copy is written to the session store.
+    pub(super) durable: bool,
+    /// Whether the message must be delivered at least once.
+    pub(super) reliable: bool,
+}
+
+impl Copies {
+    /// Returns the outcome of a delivered message, or the outcome and problem of any other.
+    ///
+    /// One subscriber that has the message is enough. Waiting for one that is gone, stalled or full
+    /// would hold up the topic for all the others.
+    pub(super) fn outcome(&self, status: Status) -> Result<Outcome, (Outcome, &'static str)> {
+        let Placements {
+            stored,
+            confirming,
+            sent,
+            full,
+            dropped,
+        } = self.placements;
+        let fanned = Outcome::Fanned {
+            copies: (sent + confirming).max(1),
+            dropped: full + dropped,
+        };
+        if stored > 0 || self.retained {
+            return Ok(match self.durable {
+                true => Outcome::Stored,
+                false => Outcome::Accepted,
+            });
+        }
+        if status.any_acked() {
+            return Ok(Outcome::Receipt);
+        }
+        if status.any_lost() && !status.is_open() {
+            let outcome = match self.reliable {
+                true => Outcome::Unavailable,
+                false => Outcome::Indeterminate,
+            };
+            return Err((outcome, "the subscriber left before it acknowledged"));
+        }
+        if sent > 0 || status.any_sent() || (status.is_open() && !self.reliable) {
+            return Ok(fanned);
+        }
+        if status.is_open() {
+            return Err((Outcome::Unavailable, "the subscriber does not acknowledge"));
+        }
+        if status.any_refused() && dropped == 0 {
+            let problem = "the subscriber rejected the message, or it exceeds the subscriber's \
+                           Maximum Packet Size, or the queue's overflow policy evicted it";
+            return Err((Outcome::Refused(Refusal::Rejected), problem));
+        }
+        if full + dropped > 0 {
+            let outcome = match self.reliable {
+                true => Outcome::Unavailable,
+                false => Outcome::Fanned {
+                    copies: 0,
+                    dropped: full + dropped,
+                },
+            };
+            return Err((outcome, "the subscriber's queue is full"));
+        }
+        Err((Outcome::Dropped(DropCause::NoSubscriber), "no subscriber"))
+    }
+}

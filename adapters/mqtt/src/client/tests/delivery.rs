@@ -1,0 +1,304 @@
+//! The rules of `docs/delivery.md`, with routes that retry, spool and dead-letter.
+
+use weida_bridge::engine::DeadLetterTarget;
+use weida_bridge::{DropCause, Outcome, SinkHandle};
+
+use super::super::config::VersionChoice;
+use super::super::plan::subscription_id;
+use super::peer::id;
+use super::*;
+use crate::codec::{Ack, Packet, Publish, QoS, ReasonCode, SubscriptionId, Utf8Bytes};
+
+fn puback(packet_id: u16) -> Option<Packet> {
+    Some(Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success)))
+}
+
+fn id_of(filter: &str) -> SubscriptionId {
+    subscription_id(&TopicFilter::parse(filter).unwrap())
+}
+
+/// Returns a QoS 1 message that the broker queued for a subscription.
+fn queued(topic: &str, subscription: SubscriptionId, packet_id: u16) -> Packet {
+    let mut publish = peer::publish(topic, "x", QoS::AtLeastOnce, packet_id);
+    publish.properties.subscription_ids = std::iter::once(subscription).collect();
+    Packet::Publish(publish)
+}
+
+/// Adds a route whose destination is down.
+fn stalled_route(fabric: &MemoryFabric, name: &str) -> SinkHandle {
+    let settings = RouteSettings {
+        can_spool: true,
+        ..RouteSettings::default()
+    };
+    fabric.add_route(name, settings);
+    let sink = fabric.sink(&name.into()).unwrap();
+    sink.set_state(ConnectionState::Reconnecting("down".into()));
+    sink
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_ends_every_connection_is_dead_lettered_and_the_rest_arrive_in_order() {
+    for qos in [1, 2] {
+        let fabric = MemoryFabric::new();
+        let settings = RouteSettings {
+            dead_letter: DeadLetterTarget::Store,
+            ..RouteSettings::default()
+        };
+        fabric.add_route("out", settings);
+        let mut broker = broker();
+        broker.version = VersionChoice::V311;
+        let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", qos)]);
+        let _source = feed(&fabric, "out", &["1", "poison", "2", "3"]);
+        let (mut peer, mut arrived) = (world.connected(false).await, Vec::new());
+        while arrived.len() < 3 {
+            match peer.next().await.unwrap() {
+                Packet::Publish(publish) if publish.payload == "poison" => {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    drop(peer);
+                    peer = world.connected(true).await;
+                }
+                Packet::Publish(publish) => {
+                    peer.acknowledge(&publish).await;
+                    arrived.push(publish.payload);
+                }
+                Packet::PubRel(ack) => peer.write(&Packet::PubComp(ack)).await,
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(arrived, ["1", "2", "3"], "QoS {qos}");
+        let dead = fabric.buried();
+        assert_eq!((dead.len(), &dead[0].0.payload[..]), (1, &b"poison"[..]));
+        world.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_broker_gets_no_second_copy() {
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
+    let mut peer = world.connected(false).await;
+    let outcome = out.push(envelope("a", "1"));
+    let publish = peer.expect_publish().await;
+    assert!(
+        timeout(Duration::from_secs(600), peer.next())
+            .await
+            .is_err()
+    );
+    assert!(world.reason_of("out").contains("has not acknowledged"));
+    peer.acknowledge(&publish).await;
+    assert_eq!(outcome.await, Outcome::Receipt);
+    assert_eq!(world.fabric.state_of("out"), CONNECTED);
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_broker_is_retried_and_a_rejection_quotes_the_broker() {
+    let fabric = MemoryFabric::new();
+    let settings = RouteSettings {
+        dead_letter: DeadLetterTarget::Store,
+        ..RouteSettings::default()
+    };
+    let engine = fabric.add_route("out", settings);
+    let mut world = World::start(broker(), fabric.clone(), Vec::new(), vec![sink("out", 1)]);
+    let mut peer = world.connected(false).await;
+    let _source = feed(&fabric, "out", &["1"]);
+    for _ in 0..30 {
+        let packet_id = peer.expect_publish().await.packet_id.unwrap();
+        peer.puback(packet_id, ReasonCode::QuotaExceeded).await;
+    }
+    let packet_id = peer.expect_publish().await.packet_id.unwrap();
+    assert!(fabric.buried().is_empty());
+    let mut ack = Ack::new(packet_id, ReasonCode::NotAuthorized);
+    ack.properties.reason_string = Some(Utf8Bytes::from_static("denied by ACL"));
+    peer.write(&Packet::PubAck(ack)).await;
+    peer.settle().await;
+    assert_eq!(fabric.buried()[0].1, DropCause::NotAuthorized);
+    let status = format!("{:?}", engine.status(Instant::now()));
+    assert!(status.contains("denied by ACL"), "{status}");
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_matching_subscribers_is_reported_only_on_request() {
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let sinks = vec![BrokerSink {
+        needs_subscriber: true,
+        ..sink("out", 1)
+    }];
+    let mut world = World::start(broker(), fabric, Vec::new(), sinks);
+    let mut peer = world.connected(false).await;
+    let outcome = out.push(envelope("a", "1"));
+    let packet_id = peer.expect_publish().await.packet_id.unwrap();
+    peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
+        .await;
+    assert_eq!(outcome.await, Outcome::Dropped(DropCause::NoSubscriber));
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_route_parks_its_messages_and_holds_up_no_other() {
+    let fabric = MemoryFabric::new();
+    let _down = stalled_route(&fabric, "stalled");
+    let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+    let sources = vec![source("stalled", "s", 1), source("healthy", "h", 1)];
+    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let mut peer = world.connected(false).await;
+    peer.publish("s", "waits", QoS::AtLeastOnce, 1).await;
+    peer.publish("h", "goes", QoS::AtLeastOnce, 2).await;
+    assert_eq!(peer.next().await, puback(1));
+    assert_eq!(peer.next().await, puback(2));
+    assert_eq!(healthy.seen(), 1);
+    assert_eq!(world.fabric.counters("stalled").spooled, 1);
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backpressure_on_the_broker_is_reported_while_it_lasts() {
+    let fabric = MemoryFabric::new();
+    let slow = fabric.add_ingress("slow", Outcome::Receipt);
+    fabric.add_ingress("other", Outcome::Receipt);
+    slow.hold();
+    let sources = vec![source("slow", "s", 1), source("other", "o", 1)];
+    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let mut peer = world.connected(false).await;
+    for packet_id in 1..=20 {
+        peer.publish("s", "x", QoS::AtLeastOnce, packet_id).await;
+    }
+    assert!(timeout(Duration::from_secs(6), peer.next()).await.is_err());
+    let reason = world.metrics.status().reason.unwrap();
+    assert!(reason.contains("stopped receiving"), "{reason}");
+    assert!(world.reason_of("other").ends_with("acknowledge: slow"));
+    slow.release_all();
+    for packet_id in 1..=20 {
+        assert_eq!(peer.next().await, puback(packet_id));
+    }
+    assert_eq!(world.metrics.status().reason, None);
+    assert_eq!(world.fabric.state_of("other"), CONNECTED);
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn qos_0_for_a_stalled_route_blocks_the_connection_only_briefly() {
+    let fabric = MemoryFabric::new();
+    fabric.add_ingress("stalled", Outcome::Receipt).stall();
+    let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+    let sources = vec![source("stalled", "s", 0), source("healthy", "h", 0)];
+    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let mut peer = world.connected(false).await;
+    let begun = Instant::now();
+    for _ in 0..20_000 {
+        peer.publish("s", "x", QoS::AtMostOnce, 0).await;
+    }
+    peer.publish("h", "x", QoS::AtMostOnce, 0).await;
+    healthy.next().await;
+    assert!(begun.elapsed() < Duration::from_millis(300));
+    let dropped = world.fabric.counters("stalled").dropped;
+    assert!(dropped.of(DropCause::QueueFull) >= 20_000 - 16_384);
+    world.kill().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redelivery_after_a_reconnect_is_not_routed_again() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    probe.hold();
+    let mut world = World::start(broker(), fabric, vec![source("in", "#", 1)], Vec::new());
+    let mut peer = world.connected(false).await;
+    peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
+    peer.publish("a", "2", QoS::AtLeastOnce, 2).await;
+    peer.settle().await;
+    drop(peer);
+    let mut peer = world.connected(true).await;
+    // The broker has lost the second message and uses its identifier for another.
+    for (payload, packet_id) in [("1", 1), ("3", 2)] {
+        let publish = peer::publish("a", payload, QoS::AtLeastOnce, packet_id);
+        let dup = true;
+        peer.write(&Packet::Publish(Publish { dup, ..publish }))
+            .await;
+    }
+    peer.settle().await;
+    probe.release_all();
+    assert_eq!(peer.next().await, puback(1));
+    assert_eq!(peer.next().await, puback(2));
+    let payloads = std::iter::from_fn(|| probe.try_next()).map(|envelope| envelope.payload);
+    assert_eq!(payloads.collect::<Vec<_>>(), ["1", "2", "3"]);
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
+    let fabric = MemoryFabric::new();
+    let wide = fabric.add_ingress("wide", Outcome::Receipt);
+    let alarms = fabric.add_ingress("alarms", Outcome::Receipt);
+    let sources = vec![source("wide", "p/#", 1), source("alarms", "p/+/alarm", 1)];
+    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let mut peer = world.connected(true).await;
+    let of_version_0_2 = SubscriptionId::new(1).unwrap();
+    for (packet_id, topic, subscription, seen) in [
+        (1, "p/7/temp", id_of("p/+/temp"), (1, 0)),
+        (2, "p/7/temp", of_version_0_2, (2, 0)),
+        (3, "p/7/alarm", id_of("p/+/alarm"), (2, 1)),
+    ] {
+        peer.write(&queued(topic, subscription, packet_id)).await;
+        assert_eq!(peer.next().await, puback(packet_id));
+        assert_eq!((wide.seen(), alarms.seen()), seen);
+    }
+    peer.write(&queued("gone", id_of("gone"), 4)).await;
+    let unmatched = Ack::new(id(4), ReasonCode::NoMatchingSubscribers);
+    assert_eq!(peer.next().await, Some(Packet::PubAck(unmatched)));
+    let result = crate::metrics::PublishResult::NoSubscriber;
+    assert_eq!(
+        world.metrics.published_in(QoS::AtLeastOnce, result).get(),
+        1
+    );
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_default_client_id_yields_to_the_stored_session() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    for (configured, is_default, used) in [
+        ("old-default", false, "old-default"),
+        ("new-default", true, "old-default"),
+        ("explicit", false, "explicit"),
+    ] {
+        let fabric = MemoryFabric::new();
+        fabric.add_ingress("in", Outcome::Receipt);
+        let mut broker = broker();
+        broker.client_id = ClientId::parse(configured).unwrap();
+        broker.client_id_is_default = is_default;
+        let sources = vec![source("in", "a", 1)];
+        let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
+        let mut peer = world.connected(true).await;
+        peer.settle().await;
+        assert_eq!(peer.connect.unwrap().client_id.as_str(), used);
+        world.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_two_way_bridge_ignores_the_retained_set_of_a_resumed_3_1_1_session() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    for (session_present, forwarded) in [(false, 1), (true, 0)] {
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let mut broker = broker();
+        broker.version = VersionChoice::V311;
+        let sources = vec![BrokerSource {
+            is_two_way: true,
+            ..source("in", "#", 1)
+        }];
+        let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
+        let mut peer = world.connected(session_present).await;
+        let mut publish = peer::publish("door", "closed", QoS::AtLeastOnce, 1);
+        publish.retain = true;
+        peer.settle().await;
+        peer.write(&Packet::Publish(publish)).await;
+        assert_eq!(peer.next().await, puback(1));
+        assert_eq!(probe.seen(), forwarded);
+        assert_eq!(world.fabric.counters("in").filtered, 1 - forwarded);
+        world.kill().await;
+    }
+}

@@ -1,0 +1,72 @@
+//! Detects a subscriber that has stopped acknowledging or reading, so that routes stop waiting
+//! for it. Its copies stay queued and in flight, and are not sent a second time.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::info;
+
+use super::super::intake::Intakes;
+use super::{Driver, End};
+use crate::codec::ReasonCode;
+use crate::metrics::Closed;
+
+/// How long a subscriber may make no progress before routes stop waiting for it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether the client keeps up with the messages sent to it.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// When the oldest outstanding message was sent, or the last acknowledgement arrived.
+    pub(super) unacknowledged_since: Option<Instant>,
+    stalled: bool,
+}
+
+impl<I: Intakes> Driver<I> {
+    /// Returns when [`check_progress`](Self::check_progress) is due.
+    pub(super) fn progress_deadline(&self) -> Option<Instant> {
+        if !self.progress.stalled {
+            return self.waiting_since().map(|since| since + STALL_TIMEOUT);
+        }
+        // A route may wait for acknowledgements that are behind publishes which the same route
+        // has no room for. Only a new connection resolves that.
+        let mut in_flight = self.held.in_flight.iter();
+        let unread = self.is_paused() && in_flight.any(|row| row.copy.ticket.is_some());
+        let since = self.progress.unacknowledged_since.filter(|_| unread)?;
+        Some(since + self.host.config.write_stall.max(STALL_TIMEOUT))
+    }
+
+    fn waiting_since(&self) -> Option<Instant> {
+        let since = [self.progress.unacknowledged_since, self.stalled_since];
+        since.into_iter().flatten().min()
+    }
+
+    pub(super) fn check_progress(&mut self) -> Result<(), End> {
+        let now = self.now;
+        if self.held.in_flight.is_empty() {
+            self.progress.unacknowledged_since = None;
+        } else {
+            self.progress.unacknowledged_since.get_or_insert(now);
+        }
+        let since = self.waiting_since();
+        let stalled = since.is_some_and(|since| since + STALL_TIMEOUT <= now);
+        match (
+            std::mem::replace(&mut self.progress.stalled, stalled),
+            stalled,
+        ) {
+            (false, false) => {}
+            (false, true) => {
+                self.held.mark_overdue();
+                self.session.stall();
+            }
+            (true, false) => self.session.outbound().resume(),
+            (true, true) => {
+                if self.progress_deadline().is_some_and(|at| at <= now) {
+                    info!("closing connection: acknowledgements are blocked by a full route");
+                    return Err(End::told(Closed::Unanswered, ReasonCode::UnspecifiedError));
+                }
+            }
+        }
+        Ok(())
+    }
+}

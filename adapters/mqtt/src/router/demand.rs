@@ -1,0 +1,96 @@
+//! Notifies route sinks when a subscriber, or room in a subscriber's queue, appears.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Waker;
+
+use futures_util::task::AtomicWaker;
+
+/// A handle that wakes the task of one route sink.
+#[derive(Debug, Default)]
+pub(crate) struct SinkWaker {
+    waker: AtomicWaker,
+    retry: AtomicBool,
+    /// Whether the sink is listed in [`Demand::waiting`].
+    waiting: AtomicBool,
+}
+
+impl SinkWaker {
+    pub(crate) fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
+    }
+
+    pub(super) fn wake(&self) {
+        self.waker.wake();
+    }
+
+    /// Tells the sink that a message which it turned back may be deliverable now.
+    pub(crate) fn request_retry(&self) {
+        self.retry.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Returns whether a retry was requested since the last call.
+    pub(crate) fn take_retry(&self) -> bool {
+        self.retry.swap(false, Ordering::AcqRel)
+    }
+}
+
+/// The sinks of a listener group that have undeliverable messages.
+///
+/// Only these are woken, so the cost of a SUBSCRIBE does not depend on the number of idle routes.
+#[derive(Debug, Default)]
+pub(crate) struct Demand {
+    version: AtomicU64,
+    waiting: Mutex<Vec<Arc<SinkWaker>>>,
+}
+
+impl Demand {
+    /// Returns the value to pass to [`wait`](Self::wait). Read it before publishing.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// Requests one retry from `sink` at the first change after `version`.
+    pub(crate) fn wait(&self, version: u64, sink: &Arc<SinkWaker>) {
+        if sink.waiting.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.version() == version {
+            sink.waiting.store(true, Ordering::SeqCst);
+            waiting.push(Arc::clone(sink));
+        } else {
+            sink.request_retry();
+        }
+    }
+
+    /// Reports that subscriptions changed or that a queue has room again.
+    pub(crate) fn notify(&self) {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        self.version.fetch_add(1, Ordering::SeqCst);
+        for sink in waiting.drain(..) {
+            sink.waiting.store(false, Ordering::SeqCst);
+            sink.request_retry();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_before_or_after_the_wait_requests_one_retry() {
+        let (demand, sink) = (Demand::default(), Arc::<SinkWaker>::default());
+        let version = demand.version();
+        demand.wait(version, &sink);
+        assert!(!sink.take_retry());
+        demand.notify();
+        assert!(sink.take_retry());
+        demand.notify();
+        assert!(!sink.take_retry());
+        demand.wait(version, &sink);
+        assert!(sink.take_retry());
+    }
+}

@@ -1,0 +1,318 @@
+//! Tracks the copies that subscribers receive of a routed message.
+//!
+//! A [`Tracker`] records what each queue did with its copy. A copy that the route waits for
+//! carries a [`Ticket`], and all tickets of a message report to one [`Settlement`].
+
+use std::cell::{Cell, OnceCell};
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::SinkWaker;
+
+// Layout of `Settlement::state`: two 28-bit counters, then flags.
+const COUNT_MASK: u64 = (1 << 28) - 1;
+const OPEN: u64 = 1;
+const AWAITED: u64 = 1 << 28;
+const ACKED: u64 = 1 << 56;
+const SENT: u64 = 1 << 57;
+const REFUSED: u64 = 1 << 58;
+const LOST: u64 = 1 << 59;
+const SHARED: u64 = 1 << 60;
+
+/// The receiver of a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// The session with this number, which is never 0.
+    Session(u64),
+    SharedGroup,
+}
+
+/// What a queue did with a routed copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// Queued at QoS 1 or 2 for a persistent session.
+    Stored,
+    /// Queued with a ticket that the subscriber's acknowledgement resolves.
+    Confirming,
+    /// Queued, and no acknowledgement is expected.
+    Sent,
+    /// Not queued, because the queue is full. It is not counted as dropped yet.
+    Full,
+    /// Dropped and counted by the queue's overflow policy.
+    Dropped,
+}
+
+/// The number of copies per [`Placement`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Placements {
+    pub(crate) stored: usize,
+    pub(crate) confirming: usize,
+    pub(crate) sent: usize,
+    pub(crate) full: usize,
+    pub(crate) dropped: usize,
+}
+
+/// The record of one fan-out of a routed message.
+#[derive(Debug)]
+pub(crate) struct Tracker<'a> {
+    /// Whether sessions that end with their connection must acknowledge their copy.
+    pub(crate) confirm: bool,
+    /// Whether the route slows down for a subscriber whose queue is filling up.
+    pub(crate) backpressure: bool,
+    waker: &'a Arc<SinkWaker>,
+    settlement: OnceCell<Arc<Settlement>>,
+    /// Sessions that still hold a copy from an earlier attempt.
+    skipped: Vec<u64>,
+    placements: Cell<Placements>,
+}
+
+impl<'a> Tracker<'a> {
+    pub(crate) fn new(waker: &'a Arc<SinkWaker>, confirm: bool, backpressure: bool) -> Self {
+        Self {
+            confirm,
+            backpressure,
+            waker,
+            settlement: OnceCell::new(),
+            skipped: Vec::new(),
+            placements: Cell::default(),
+        }
+    }
+
+    /// Continues an earlier attempt. Sessions whose copies are overdue get no second copy.
+    pub(crate) fn resume(&mut self, settlement: Arc<Settlement>) {
+        let overdue = settlement.overdue.lock();
+        self.skipped
+            .clone_from(&overdue.unwrap_or_else(PoisonError::into_inner));
+        self.settlement = OnceCell::from(settlement);
+    }
+
+    pub(crate) fn skips(&self, session: u64) -> bool {
+        self.skipped.contains(&session)
+    }
+
+    pub(crate) fn record(&self, placement: Placement) {
+        let mut counts = self.placements.get();
+        match placement {
+            Placement::Stored => counts.stored += 1,
+            Placement::Confirming => counts.confirming += 1,
+            Placement::Sent => counts.sent += 1,
+            Placement::Full => counts.full += 1,
+            Placement::Dropped => counts.dropped += 1,
+        }
+        self.placements.set(counts);
+    }
+
+    /// Returns a ticket that the acknowledgement of `recipient` resolves.
+    pub(crate) fn confirmation(&self, recipient: Recipient) -> Ticket {
+        match recipient {
+            Recipient::Session(number) => self.ticket(NonZeroU64::new(number), true),
+            Recipient::SharedGroup => self.ticket(None, true),
+        }
+    }
+
+    /// Returns a ticket that only delays the route until the copy has left its queue.
+    pub(crate) fn delay(&self) -> Ticket {
+        self.ticket(None, false)
+    }
+
+    fn ticket(&self, session: Option<NonZeroU64>, confirms: bool) -> Ticket {
+        let settlement = self.settlement.get_or_init(|| {
+            Arc::new(Settlement {
+                state: AtomicU64::new(0),
+                overdue: Mutex::default(),
+                waker: Arc::clone(self.waker),
+            })
+        });
+        settlement.state.fetch_add(OPEN + AWAITED, Ordering::AcqRel);
+        Ticket {
+            settlement: Arc::clone(settlement),
+            session,
+            confirms,
+            overdue: false,
+            result: TicketResult::Lost,
+        }
+    }
+
+    /// Returns the counts, and the settlement if any ticket was issued.
+    pub(crate) fn finish(self) -> (Placements, Option<Arc<Settlement>>) {
+        (self.placements.get(), self.settlement.into_inner())
+    }
+}
+
+/// The combined state of the tickets of one message.
+#[derive(Debug)]
+pub(crate) struct Settlement {
+    state: AtomicU64,
+    /// The sessions whose tickets became overdue.
+    overdue: Mutex<Vec<u64>>,
+    waker: Arc<SinkWaker>,
+}
+
+impl Settlement {
+    pub(crate) fn status(&self) -> Status {
+        Status(self.state.load(Ordering::Acquire))
+    }
+}
+
+/// A snapshot of a [`Settlement`]. The default is that of a message without tickets.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Status(u64);
+
+impl Status {
+    /// Whether a responsive subscriber still holds a ticket.
+    pub(crate) const fn is_awaited(self) -> bool {
+        (self.0 / AWAITED) & COUNT_MASK != 0
+    }
+
+    /// Whether any subscriber, responsive or not, still holds a ticket.
+    pub(crate) const fn is_open(self) -> bool {
+        self.0 & COUNT_MASK != 0
+    }
+
+    /// Whether the ticket of a shared subscription became overdue.
+    pub(crate) const fn any_shared(self) -> bool {
+        self.0 & SHARED != 0
+    }
+
+    pub(crate) const fn any_acked(self) -> bool {
+        self.0 & ACKED != 0
+    }
+
+    /// Whether a copy was downgraded to QoS 0.
+    pub(crate) const fn any_sent(self) -> bool {
+        self.0 & SENT != 0
+    }
+
+    pub(crate) const fn any_refused(self) -> bool {
+        self.0 & REFUSED != 0
+    }
+
+    /// Whether a session ended before it acknowledged its copy.
+    pub(crate) const fn any_lost(self) -> bool {
+        self.0 & LOST != 0
+    }
+}
+
+/// A route's interest in one copy. Dropping an unresolved ticket reports the copy as lost.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    settlement: Arc<Settlement>,
+    /// `None` for a shared subscription.
+    session: Option<NonZeroU64>,
+    /// False if the ticket only delays the route.
+    confirms: bool,
+    overdue: bool,
+    /// What to report on drop.
+    result: TicketResult,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum TicketResult {
+    Acked,
+    Sent,
+    Refused,
+    Lost,
+}
+
+impl Ticket {
+    /// Reports that the client acknowledged the copy.
+    pub(crate) fn acked(mut self) {
+        self.result = TicketResult::Acked;
+    }
+
+    /// Reports that the copy was rejected by the client, is too large for it, expired or was
+    /// evicted.
+    pub(crate) fn refused(mut self) {
+        self.result = TicketResult::Refused;
+    }
+
+    /// Reports that the copy was downgraded to QoS 0, so that no acknowledgement follows.
+    pub(crate) fn sent(mut self) {
+        self.result = TicketResult::Sent;
+    }
+
+    /// Stops the route from waiting for an unresponsive subscriber. Returns the ticket if a late
+    /// acknowledgement still matters.
+    pub(crate) fn into_overdue(mut self) -> Option<Self> {
+        if !self.confirms {
+            return None;
+        }
+        if !std::mem::replace(&mut self.overdue, true) {
+            let settlement = &self.settlement;
+            match self.session {
+                Some(number) => {
+                    let overdue = settlement.overdue.lock();
+                    overdue
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push(number.get());
+                }
+                None => {
+                    settlement.state.fetch_or(SHARED, Ordering::AcqRel);
+                }
+            }
+            settlement.state.fetch_sub(AWAITED, Ordering::AcqRel);
+            settlement.waker.wake();
+        }
+        Some(self)
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let result = match self.result {
+            _ if !self.confirms => 0,
+            TicketResult::Acked => ACKED,
+            TicketResult::Sent => SENT,
+            TicketResult::Refused => REFUSED,
+            TicketResult::Lost => LOST,
+        };
+        let counts = if self.overdue { OPEN } else { OPEN + AWAITED };
+        let Settlement { state, waker, .. } = &*self.settlement;
+        state.fetch_or(result, Ordering::AcqRel);
+        let status = Status(state.fetch_sub(counts, Ordering::AcqRel) - counts);
+        if self.overdue {
+            waker.request_retry();
+        } else if !status.is_awaited() {
+            waker.wake();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settlement_is_awaited_until_every_ticket_is_resolved() {
+        let waker = Arc::default();
+        let tracker = Tracker::new(&waker, true, true);
+        let [acked, lost] = [1, 2].map(|n| tracker.confirmation(Recipient::Session(n)));
+        let settlement = tracker.finish().1.unwrap();
+        acked.acked();
+        assert!(settlement.status().is_awaited());
+        drop(lost);
+        let status = settlement.status();
+        assert!(!status.is_awaited() && !status.is_open());
+        assert!(status.any_acked() && status.any_lost() && !status.any_refused());
+    }
+
+    #[test]
+    fn overdue_recipient_is_skipped_and_its_late_ack_counts() {
+        let waker = Arc::default();
+        let tracker = Tracker::new(&waker, true, true);
+        let late = tracker.confirmation(Recipient::Session(1)).into_overdue();
+        assert!(tracker.delay().into_overdue().is_none());
+        let settlement = tracker.finish().1.unwrap();
+        let status = settlement.status();
+        assert!(status.is_open() && !status.is_awaited() && !status.any_lost());
+
+        let mut retry = Tracker::new(&waker, true, true);
+        retry.resume(Arc::clone(&settlement));
+        assert!(retry.skips(1) && !retry.skips(2));
+
+        assert!(!waker.take_retry());
+        late.unwrap().acked();
+        assert!(settlement.status().any_acked() && waker.take_retry());
+    }
+}

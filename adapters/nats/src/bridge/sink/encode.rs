@@ -1,0 +1,192 @@
+//! Builds the subject and headers of a message.
+
+use sha2::{Digest, Sha256};
+use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
+
+use crate::bridge::headers::{Destination, HeaderEncoder, MSG_ID, push};
+use crate::bridge::names::reserved_subjects;
+use crate::client::{Broker, BrokerSink, Target};
+use crate::codec::{Headers, Subject};
+
+const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
+
+/// The outcome of a message that cannot be published, and the reason.
+pub(super) type Rejection = (Outcome, String);
+
+/// Turns the messages of one route into subjects and headers.
+pub(super) struct Encoder {
+    route: Route,
+    target: Target,
+    reserved: ReservedNames,
+    /// The last topic and its subject, if the subject depends only on the topic.
+    last: Option<(Topic, Subject)>,
+    headers: HeaderEncoder,
+}
+
+impl Encoder {
+    pub(super) fn new(broker: &Broker, config: &BrokerSink) -> Self {
+        let destination = match config.to {
+            Target::Subject | Target::Ask(_) => Destination::Subject,
+            Target::Stream(_) => Destination::Stream,
+            Target::Put { .. } | Target::Get { .. } => Destination::Bucket,
+        };
+        Self {
+            route: config.route.clone(),
+            target: config.to.clone(),
+            reserved: reserved_subjects(&config.to, &broker.inbox_prefix),
+            last: None,
+            headers: HeaderEncoder::new(destination, config.allow_headers.clone()),
+        }
+    }
+
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(Subject, &Headers), Rejection> {
+        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        let subject = self.subject(envelope)?;
+        let encoded = self.encode_headers(envelope, &subject);
+        encoded.map_err(|reason| (Outcome::Dropped(DropCause::BadPayload), reason))?;
+        Ok((subject, &self.headers.headers))
+    }
+
+    fn subject(&mut self, envelope: &Envelope) -> Result<Subject, Rejection> {
+        if let Some((topic, subject)) = &self.last
+            && *topic == envelope.topic
+        {
+            return Ok(subject.clone());
+        }
+        let name = self.route.destination_name(envelope, &self.reserved);
+        let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let subject = match &self.target {
+            Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name),
+            Target::Subject | Target::Ask(_) | Target::Stream(_) => {
+                Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
+            }
+        };
+        let subject = subject.map_err(|reason| (Outcome::Dropped(DropCause::BadName), reason))?;
+        if self.route.name_depends_only_on_topic() {
+            self.last = Some((envelope.topic.clone(), subject.clone()));
+        }
+        Ok(subject)
+    }
+
+    fn encode_headers(&mut self, envelope: &Envelope, subject: &Subject) -> Result<(), String> {
+        self.headers.encode(envelope)?;
+        let Target::Stream(target) = &self.target else {
+            return Ok(());
+        };
+        let headers = &mut self.headers.headers;
+        if target.dedup && headers.get(MSG_ID).is_none() {
+            let id = message_id(&self.route, envelope, subject);
+            push(
+                headers,
+                MSG_ID,
+                std::str::from_utf8(&id).unwrap_or_default(),
+            )?;
+        }
+        match &target.stream {
+            Some(stream) => push(headers, EXPECTED_STREAM, stream),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the subject under which a bucket stores `key`.
+fn key_subject(bucket: &str, key: &str) -> Result<Subject, String> {
+    let is_valid = key
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte))
+        && !key.starts_with('.')
+        && !key.ends_with('.');
+    let subject = Subject::parse(&format!("$KV.{bucket}.{key}")).ok();
+    subject.filter(|_| is_valid).ok_or_else(|| {
+        format!("{key:?} is not a valid key: use letters, digits and - / _ = . only")
+    })
+}
+
+/// Returns the gateway's `Nats-Msg-Id` for a message, as hex digits.
+///
+/// It is the same for every attempt, also from the spool or after a stream has redelivered the
+/// message. The hash keeps a reader of the stream from predicting the next ID and using it up.
+fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32] {
+    let mut hash = Sha256::new();
+    for part in [route.id.as_str(), subject.as_str()] {
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    let (process, number) = envelope.id.into_parts();
+    hash.update(process.to_be_bytes());
+    hash.update(number.to_be_bytes());
+    let digest = hash.finalize();
+    std::array::from_fn(|at| {
+        let nibble = (digest[at / 2] >> (4 - at % 2 * 4)) & 15;
+        b"0123456789abcdef"[usize::from(nibble)]
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use weida_bridge::{MessageId, Template};
+
+    use super::*;
+    use crate::NATS;
+    use crate::client::StreamTarget;
+
+    fn encode(target: Target, envelope: &Envelope) -> Result<(Subject, Headers), Rejection> {
+        let broker = Broker::new("n", "nats://a".parse().unwrap());
+        let route = Route::new("jobs".into(), Template::identity(&NATS));
+        let mut encoder = Encoder::new(&broker, &BrokerSink::new(route, "n", target));
+        let (subject, headers) = encoder.encode(envelope)?;
+        Ok((subject, headers.clone()))
+    }
+
+    fn envelope(topic: &str) -> Envelope {
+        Envelope::new(Topic::new(&NATS, topic), "on".into(), Instant::now())
+    }
+
+    /// A spooled message must keep its ID across an upgrade of the gateway.
+    #[test]
+    fn stream_message_id_depends_on_the_gateways_id_and_not_the_senders() {
+        let id = |number, sender_id| {
+            let mut envelope = envelope("out.a");
+            envelope.id = MessageId::from_parts(1, number);
+            envelope.meta.push("message-id", sender_id).unwrap();
+            let (_, headers) = encode(Target::Stream(StreamTarget::default()), &envelope).unwrap();
+            assert_eq!(headers.get("message-id"), Some(sender_id));
+            headers.get(MSG_ID).unwrap().to_owned()
+        };
+        assert_eq!(id(2, "17"), "382be16f7c2e244d2bf4a64844b941ab");
+        assert_eq!(id(2, "17"), id(2, "18"));
+        assert_ne!(id(2, "17"), id(3, "17"));
+    }
+
+    #[test]
+    fn only_valid_keys_are_written() {
+        assert_eq!(
+            key_subject("cfg", "a.b/c=1_-").unwrap().as_str(),
+            "$KV.cfg.a.b/c=1_-"
+        );
+        for key in ["a%20b", ".a", "a.", "\u{e4}"] {
+            assert!(key_subject("cfg", key).is_err(), "{key}");
+        }
+    }
+
+    #[test]
+    fn revision_header_makes_a_put_conditional() {
+        let mut envelope = envelope("a");
+        envelope.meta.push("revision", "7").unwrap();
+        let (subject, headers) = encode(
+            Target::Put {
+                bucket: "cfg".into(),
+            },
+            &envelope,
+        )
+        .unwrap();
+        assert_eq!(subject.as_str(), "$KV.cfg.a");
+        let headers: Vec<_> = headers.iter().collect();
+        assert_eq!(headers, [("Nats-Expected-Last-Subject-Sequence", "7")]);
+    }
+}

@@ -1,0 +1,201 @@
+//! The deliveries that a publisher holds, from the route until their outcome is reported.
+
+use std::collections::VecDeque;
+
+use weida_bridge::{
+    AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Refusal, Reply,
+    SinkHandle,
+};
+
+use super::encode::Encoder;
+use crate::client::{Broker, BrokerSink, Connection, End, Target};
+use crate::codec::{PublishRef, Subject};
+use crate::metrics::{BrokerMetrics, Ended};
+
+/// A message that was written to the connection and is not confirmed.
+#[derive(Debug)]
+pub(super) struct InFlight {
+    pub(super) id: DeliveryId,
+    pub(super) key: u64,
+    pub(super) subject: Subject,
+    /// The number of the `PING` or reply that confirms it. Tokens never decrease.
+    pub(super) token: u64,
+    /// An estimate of the space that it takes in a stream.
+    pub(super) stored_size: u64,
+    /// Whether a second copy is preferred to a loss.
+    may_repeat: bool,
+}
+
+/// The unsent and unconfirmed messages of one route.
+pub(super) struct Outbox {
+    pub(super) sink: SinkHandle,
+    encoder: Encoder,
+    pub(super) unsent: VecDeque<Delivery>,
+    pub(super) in_flight: VecDeque<InFlight>,
+    /// Delivered messages that have not been reported yet.
+    pub(super) delivered: Vec<DeliveryId>,
+    /// The outcome of a delivered message.
+    success: Outcome,
+    may_repeat: bool,
+    /// This route's share of the broker's `in_flight` gauge.
+    counted: u64,
+}
+
+impl Outbox {
+    pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
+        let route = &config.route;
+        let mut success = match config.to {
+            Target::Subject if route.ack_on == AckOn::Sent => Outcome::Fanned {
+                copies: 1,
+                dropped: 0,
+            },
+            Target::Subject => Outcome::Receipt,
+            _ if broker.sync_always => Outcome::Stored,
+            _ => Outcome::Accepted,
+        };
+        if route.is_request {
+            // The requester gets an empty reply with the level that its message reached.
+            let achieved = success.reached().filter(|level| *level > Level::Sent);
+            success = Outcome::Reply(Box::new(Reply {
+                achieved,
+                ..Reply::default()
+            }));
+        }
+        Self {
+            sink,
+            encoder: Encoder::new(broker, config),
+            unsent: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            delivered: Vec::new(),
+            success,
+            may_repeat: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+            counted: 0,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.unsent.len() + self.in_flight.len()
+    }
+
+    /// Writes a message to the connection, with `INBOX.TOKEN` as its reply subject if there is an
+    /// inbox. Returns `None` if the message was rejected instead.
+    pub(super) fn write(
+        &mut self,
+        connection: &mut Connection,
+        delivery: &Delivery,
+        inbox: Option<&Subject>,
+        token: u64,
+    ) -> Option<InFlight> {
+        let envelope = &*delivery.envelope;
+        let (subject, headers) = match self.encoder.encode(envelope) {
+            Ok(encoded) => encoded,
+            Err((outcome, reason)) => {
+                self.sink.fail(delivery.id, outcome, reason);
+                return None;
+            }
+        };
+        let publish = PublishRef {
+            subject: &subject,
+            reply: inbox.map(|inbox| (inbox, token)),
+            headers,
+            payload: &envelope.payload,
+        };
+        if connection.publish(publish).is_err() {
+            let (size, limit) = (publish.size(), connection.max_payload);
+            let reason = format!(
+                "the message for subject {subject} has {size} bytes with its headers; the \
+                 server's max_payload is {limit}"
+            );
+            self.sink
+                .fail(delivery.id, Outcome::Refused(Refusal::TooLarge), reason);
+            return None;
+        }
+        Some(InFlight {
+            id: delivery.id,
+            key: delivery.key,
+            subject,
+            token,
+            stored_size: stored_size(delivery),
+            may_repeat: self.may_repeat && !envelope.at_most_once,
+        })
+    }
+
+    /// Rejects the oldest message to `subject`. The server sends one error for each denied publish.
+    pub(super) fn deny(&mut self, subject: &str) {
+        let mut in_flight = self.in_flight.iter();
+        let position = in_flight.position(|message| message.subject.as_str() == subject);
+        if let Some(message) = position.and_then(|at| self.in_flight.remove(at)) {
+            let reason = format!("Permissions Violation for Publish to {subject:?}");
+            self.sink.fail(
+                message.id,
+                Outcome::Dropped(DropCause::NotAuthorized),
+                reason,
+            );
+        }
+    }
+
+    /// Returns a message to the route, and with it the unsent messages of its key.
+    pub(super) fn turn_back(&mut self, message: &InFlight, outcome: Outcome, reason: &str) {
+        self.sink.fail(message.id, outcome, reason.to_owned());
+        let sink = &self.sink;
+        self.unsent.retain(|later| {
+            if later.key == message.key {
+                sink.fail(later.id, Outcome::Unavailable, reason.to_owned());
+            }
+            later.key != message.key
+        });
+    }
+
+    /// Reports the delivered messages to the route.
+    pub(super) fn report(&mut self, metrics: &BrokerMetrics) {
+        let success = &self.success;
+        self.sink
+            .complete(self.delivered.drain(..).map(|id| (id, success.clone())));
+        let in_flight = self.in_flight.len() as u64;
+        metrics
+            .in_flight
+            .add(in_flight.saturating_sub(self.counted));
+        metrics
+            .in_flight
+            .sub(self.counted.saturating_sub(in_flight));
+        self.counted = in_flight;
+    }
+
+    /// Returns everything to the route after the connection has ended.
+    pub(super) fn abandon(&mut self, end: &End, metrics: &BrokerMetrics) {
+        // Only a connection that the server closed counts toward poison.
+        let closed_by_server = end.ended == Ended::Lost && *end != End::ASKED;
+        let in_flight = self
+            .in_flight
+            .drain(..)
+            .map(|message| match closed_by_server {
+                true => (message.id, Outcome::Indeterminate),
+                false => (message.id, message.unanswered()),
+            });
+        let unsent = self
+            .unsent
+            .drain(..)
+            .map(|delivery| (delivery.id, Outcome::Unavailable));
+        self.sink.complete(in_flight.chain(unsent));
+        self.report(metrics);
+    }
+}
+
+impl InFlight {
+    /// Returns the outcome for a message that the gateway has stopped waiting for.
+    pub(super) const fn unanswered(&self) -> Outcome {
+        match self.may_repeat {
+            true => Outcome::Unavailable,
+            false => Outcome::Indeterminate,
+        }
+    }
+}
+
+/// Estimates the space that a message takes in a stream.
+pub(super) fn stored_size(delivery: &Delivery) -> u64 {
+    /// The gateway's headers and the server's record.
+    const OVERHEAD: usize = 384;
+    let envelope = &delivery.envelope;
+    let content = envelope.payload.len() + envelope.meta.bytes() + envelope.topic.as_str().len();
+    (content + OVERHEAD) as u64
+}

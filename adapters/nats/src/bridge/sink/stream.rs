@@ -1,0 +1,381 @@
+//! Publishes to a stream or bucket, and turns its acknowledgements into outcomes.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::Instant;
+use weida_bridge::{DropCause, Outcome, Refusal};
+
+use super::outbox::{InFlight, Outbox, stored_size};
+use crate::client::{
+    ApiError, Broker, Connection, End, Seat, Target, Unsent, api_prefix, code, read_ack,
+    read_answer,
+};
+use crate::codec::{HeaderBlock, Headers, MessageRef, PublishRef, Subject, matches};
+use crate::metrics::{BrokerMetrics, Ended};
+use crate::state::{PublishWindow, Room, Stall};
+
+/// The reply token of `STREAM.INFO` requests. Publishes count from 1.
+const INFO_TOKEN: u64 = 0;
+const NO_RESPONDERS: u16 = 503;
+
+/// The stream that a publisher writes to.
+#[derive(Debug, Clone)]
+pub(super) struct StreamOptions {
+    /// How reasons name the stream.
+    name: String,
+    /// The subject that returns its limits and state, if its name is known.
+    info_subject: Option<Subject>,
+    inbox_prefix: Subject,
+}
+
+impl StreamOptions {
+    /// Returns `None` unless `target` is a stream or a bucket to write to.
+    pub(super) fn new(broker: &Broker, target: &Target) -> Option<Self> {
+        let stream = match target {
+            Target::Stream(target) => target.stream.as_deref().map(str::to_owned),
+            Target::Put { bucket } => Some(format!("KV_{bucket}")),
+            Target::Subject | Target::Ask(_) | Target::Get { .. } => return None,
+        };
+        let api = api_prefix(broker.jetstream_domain.as_deref());
+        let info = stream
+            .as_ref()
+            .map(|stream| format!("{api}.STREAM.INFO.{stream}"));
+        Some(Self {
+            name: stream.map_or_else(|| "the stream".to_owned(), |name| format!("stream {name}")),
+            info_subject: info.and_then(|subject| subject.parse().ok()),
+            inbox_prefix: broker.inbox_prefix.clone(),
+        })
+    }
+}
+
+/// The state of publishing to a stream over one connection.
+pub(super) struct StreamSession {
+    options: StreamOptions,
+    inbox: Subject,
+    timeout: Duration,
+    next_token: u64,
+    window: PublishWindow,
+    /// The subjects of the stream, when it was last found.
+    subjects: Option<Vec<String>>,
+    /// The publishes that the stream has stored, or had already, since the last `send`.
+    stored: u64,
+    duplicates: u64,
+}
+
+impl StreamSession {
+    /// Subscribes to an inbox for the acknowledgements and requests the stream's state.
+    pub(super) async fn open(
+        options: &StreamOptions,
+        connection: &mut Connection,
+        seat: &Seat,
+    ) -> Result<Self, End> {
+        let inbox = format!("{}.{:016x}", options.inbox_prefix, rand::random::<u64>());
+        let (Ok(replies), Ok(inbox)) = (format!("{inbox}.*").parse(), inbox.parse()) else {
+            return Err(End::broken(Ended::Unfit, "nats.inbox_prefix is too long"));
+        };
+        connection.subscribe(replies, None);
+        let subscribed = seat.ping(connection, |_| {}).await;
+        subscribed.map_err(|end| if end.broken { End::NO_INBOX } else { end })?;
+        let mut session = Self {
+            options: options.clone(),
+            inbox,
+            timeout: connection.answer_timeout,
+            next_token: INFO_TOKEN + 1,
+            window: PublishWindow::new(connection.answer_timeout, Instant::now()),
+            subjects: None,
+            stored: 0,
+            duplicates: 0,
+        };
+        session.request_info(connection);
+        Ok(session)
+    }
+
+    fn request_info(&mut self, connection: &mut Connection) {
+        let now = Instant::now();
+        if !self.window.request_info(now) {
+            return;
+        }
+        let Some(subject) = &self.options.info_subject else {
+            return self.window.on_info(Room::UNLIMITED, Room::NONE, now);
+        };
+        let request = PublishRef {
+            subject,
+            reply: Some((&self.inbox, INFO_TOKEN)),
+            headers: &Headers::new(),
+            payload: b"",
+        };
+        // An empty message is never too large.
+        let _: Result<(), Unsent> = connection.publish(request);
+    }
+
+    /// Writes the unsent messages that cannot overtake an earlier one of their key.
+    pub(super) fn send(
+        &mut self,
+        outbox: &mut Outbox,
+        connection: &mut Connection,
+        metrics: &BrokerMetrics,
+    ) {
+        if self.stored + self.duplicates > 0 && self.window.is_exhausted() {
+            self.request_info(connection);
+        }
+        metrics.published.add(std::mem::take(&mut self.stored));
+        metrics.duplicates.add(std::mem::take(&mut self.duplicates));
+        // The keys with a message in flight, once the window has ended pipelining for this call.
+        let mut busy: Option<HashSet<u64>> = None;
+        let mut next = 0;
+        while connection.is_writable()
+            && let Some(delivery) = outbox.unsent.get(next)
+        {
+            if busy.is_some() || !self.window.pipeline(stored_size(delivery)) {
+                let keys = outbox.in_flight.iter().map(|message| message.key);
+                if !busy
+                    .get_or_insert_with(|| keys.collect())
+                    .insert(delivery.key)
+                {
+                    next += 1;
+                    continue;
+                }
+            }
+            let Some(delivery) = outbox.unsent.remove(next) else {
+                break;
+            };
+            let written = outbox.write(connection, &delivery, Some(&self.inbox), self.next_token);
+            self.next_token += 1;
+            if let (None, Some(busy)) = (&written, &mut busy) {
+                busy.remove(&delivery.key);
+            }
+            outbox.in_flight.extend(written);
+        }
+    }
+
+    /// Handles a message to the inbox.
+    pub(super) fn on_reply(&mut self, reply: MessageRef<'_>, outbox: &mut Outbox) {
+        let token = reply.subject.rsplit(|byte| *byte == b'.').next();
+        let token = token.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+        let Some(token) = token else { return };
+        if token == INFO_TOKEN {
+            return self.on_info(reply.payload, outbox);
+        }
+        let result = match has_no_responders(reply) {
+            true => Err(ApiError::Unsent(Unsent::Nobody)),
+            false => read_ack(reply.payload),
+        };
+        // A subscriber that is not a stream may answer too.
+        if result == Err(ApiError::Malformed) {
+            return;
+        }
+        let position = outbox
+            .in_flight
+            .binary_search_by_key(&token, |message| message.token);
+        if position == Ok(0) {
+            self.window.on_progress();
+        }
+        let Some(message) = position.ok().and_then(|at| outbox.in_flight.remove(at)) else {
+            return;
+        };
+        match result {
+            Ok(is_duplicate) => {
+                self.stored += u64::from(!is_duplicate);
+                self.duplicates += u64::from(is_duplicate);
+                outbox.delivered.push(message.id);
+            }
+            Err(error) => self.on_error(&message, &error, outbox),
+        }
+    }
+
+    fn on_error(&mut self, message: &InFlight, error: &ApiError, outbox: &mut Outbox) {
+        let (stream, subject) = (&self.options.name, message.subject.as_str());
+        let is_foreign =
+            |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
+        let (outcome, reason) = match error {
+            ApiError::Unsent(_) if self.subjects.as_ref().is_some_and(is_foreign) => (
+                Outcome::Dropped(DropCause::Unroutable),
+                format!("no responders for subject {subject}: it is not a subject of {stream}"),
+            ),
+            ApiError::Unsent(_) => (
+                Outcome::Unavailable,
+                format!(
+                    "no responders for subject {subject}: {stream} does not exist or has no leader"
+                ),
+            ),
+            ApiError::Refused { .. } | ApiError::Malformed => (
+                classify(error),
+                format!("{stream} refused the message for subject {subject}: {error}"),
+            ),
+        };
+        if outcome == Outcome::Unavailable {
+            self.window.on_unavailable();
+            outbox.turn_back(message, outcome, &reason);
+        } else {
+            outbox.sink.fail(message.id, outcome, reason);
+        }
+    }
+
+    fn on_info(&mut self, payload: &[u8], outbox: &Outbox) {
+        // Without an answer the limits are unknown, and only a refusal ends pipelining.
+        let info = read_answer(payload).ok();
+        self.subjects = info.as_ref().and_then(|info| {
+            serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
+        });
+        let in_flight = Room {
+            messages: outbox.in_flight.len() as u64,
+            bytes: outbox
+                .in_flight
+                .iter()
+                .map(|message| message.stored_size)
+                .sum(),
+        };
+        let free = info.as_ref().map_or(Room::UNLIMITED, free_room);
+        self.window.on_info(free, in_flight, Instant::now());
+    }
+
+    pub(super) fn on_denied(&mut self, subject: &str) {
+        let info_subject = &mut self.options.info_subject;
+        if info_subject
+            .take_if(|info| info.as_str() == subject)
+            .is_some()
+        {
+            self.window
+                .on_info(Room::UNLIMITED, Room::NONE, Instant::now());
+        }
+    }
+
+    pub(super) fn on_pong(&mut self, pong: u64) {
+        self.window.on_pong(pong, Instant::now());
+    }
+
+    /// Gives up publishes that the server has read and not answered, so that they are resent.
+    pub(super) fn on_tick(&mut self, outbox: &mut Outbox, connection: &mut Connection) {
+        let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
+            return;
+        };
+        let (next_ping, now) = (connection.next_ping(), Instant::now());
+        match self.window.on_tick(oldest, self.next_token, next_ping, now) {
+            None => {}
+            Some(Stall::Ping) => {
+                connection.ping();
+            }
+            Some(Stall::Resend { below }) => {
+                self.window.on_unavailable();
+                let unanswered = outbox
+                    .in_flight
+                    .partition_point(|message| message.token < below);
+                let unanswered: Vec<_> = outbox.in_flight.drain(..unanswered).collect();
+                for message in unanswered {
+                    let reason = format!(
+                        "{} did not acknowledge the message for subject {} within {:?}",
+                        self.options.name, message.subject, self.timeout
+                    );
+                    outbox.turn_back(&message, message.unanswered(), &reason);
+                }
+            }
+        }
+    }
+}
+
+fn has_no_responders(reply: MessageRef<'_>) -> bool {
+    let status = || HeaderBlock::parse(reply.headers).ok()?.status;
+    reply.payload.is_empty() && status().is_some_and(|status| status.code == NO_RESPONDERS)
+}
+
+/// Tells a refusal of this message from a stream that cannot take messages now.
+fn classify(error: &ApiError) -> Outcome {
+    let ApiError::Refused {
+        status,
+        number,
+        description,
+    } = error
+    else {
+        return Outcome::Unavailable;
+    };
+    match *number {
+        code::MESSAGE_TOO_LARGE | code::HEADERS_TOO_LARGE => Outcome::Refused(Refusal::TooLarge),
+        code::ACCOUNT_FULL | code::SEALED => Outcome::Unavailable,
+        code::ROLLUP_FAILED => Outcome::Refused(Refusal::Rejected),
+        // The store reports this under its general error code, as "message to large" in 2.9.
+        _ if description.starts_with("message to") => Outcome::Refused(Refusal::TooLarge),
+        _ if *status == 400 => Outcome::Refused(Refusal::Rejected),
+        _ => Outcome::Unavailable,
+    }
+}
+
+/// Returns how much a stream accepts before it refuses messages.
+fn free_room(info: &Value) -> Room {
+    let (config, state) = (&info["config"], &info["state"]);
+    if config["discard"] != "new" {
+        return Room::UNLIMITED;
+    }
+    if config["discard_new_per_subject"] == true {
+        return Room::NONE;
+    }
+    let free = |limit: &str, used: &str| match config[limit].as_u64() {
+        Some(limit @ 1..) => limit.saturating_sub(state[used].as_u64().unwrap_or(0)),
+        _ => u64::MAX,
+    };
+    Room {
+        messages: free("max_msgs", "messages"),
+        bytes: free("max_bytes", "bytes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_errors_about_the_message_reject_it() {
+        let (rejected, too_large) = (Refusal::Rejected, Refusal::TooLarge);
+        for (status, number, description, refusal) in [
+            (503, 10077, "maximum messages exceeded", None),
+            (503, 10023, "insufficient resources", None),
+            (400, 10002, "resource limits exceeded for account", None),
+            (400, 10109, "invalid operation on sealed stream", None),
+            (409, 10158, "duplicate message id is in process", None),
+            (429, 10167, "too many requests", None),
+            (
+                400,
+                10060,
+                "expected stream does not match",
+                Some(rejected.clone()),
+            ),
+            (500, 10111, "rollup not permitted", Some(rejected)),
+            (
+                400,
+                10054,
+                "message size exceeds maximum allowed",
+                Some(too_large.clone()),
+            ),
+            (503, 10077, "message to large", Some(too_large)),
+        ] {
+            let error = ApiError::Refused {
+                status,
+                number,
+                description: description.into(),
+            };
+            let expected = refusal.map_or(Outcome::Unavailable, Outcome::Refused);
+            assert_eq!(classify(&error), expected, "{description}");
+        }
+    }
+
+    #[test]
+    fn only_a_stream_that_discards_new_messages_can_fill_up() {
+        let room = |discard| {
+            free_room(&json!({
+                "config": { "discard": discard, "max_msgs": 10, "max_bytes": -1 },
+                "state": { "messages": 4, "bytes": 400 },
+            }))
+        };
+        assert_eq!(room("old"), Room::UNLIMITED);
+        assert_eq!(
+            room("new"),
+            Room {
+                messages: 6,
+                bytes: u64::MAX
+            }
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! Finds messages that have reached the consumer's `max_deliver`, so that they are still delivered.
+//!
+//! The route never fails a message back to the consumer, so only kills, restarts and other clients
+//! use up deliveries. The server announces each exhausted message once, to whoever is subscribed.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value as Json, json};
+use tracing::warn;
+
+use crate::client::{
+    Api, ApiError, Bound, Incoming, Line, Reader, Unreadable, Unsent, consumer_state, message,
+    message_from,
+};
+use crate::codec::{QueueGroup, Subject, matches};
+
+/// The most messages that a scan finds.
+const MAX_SCANNED: usize = 512;
+/// The most sequences that are remembered.
+const MAX_SEQUENCES: usize = 65_536;
+const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
+
+/// The exhausted messages that have yet to be fetched from the stream.
+#[derive(Debug, Default)]
+pub(super) struct Exhausted {
+    sequences: BTreeSet<u64>,
+    /// The stream was scanned for messages that were exhausted before this process started.
+    is_scanned: bool,
+    /// The last scan was inconclusive, or the last fetch failed. Cleared periodically.
+    is_scan_paused: bool,
+    is_fetch_paused: bool,
+}
+
+impl Exhausted {
+    pub(super) fn has_work(&self, bound: &Bound) -> bool {
+        bound.max_deliver.is_some() && (self.is_scan_due() || self.first().is_some())
+    }
+
+    pub(super) const fn is_scan_due(&self) -> bool {
+        !self.is_scanned && !self.is_scan_paused
+    }
+
+    pub(super) fn on_scan(&mut self, found: Result<Option<Vec<u64>>, ApiError>) {
+        match found {
+            Ok(Some(sequences)) => {
+                self.is_scanned = true;
+                self.sequences.extend(sequences);
+            }
+            Ok(None) | Err(_) => self.is_scan_paused = true,
+        }
+    }
+
+    pub(super) fn on_advisory(&mut self, bound: &Bound, advisory: Result<Incoming, Unreadable>) {
+        let advisory = advisory
+            .ok()
+            .map(|message| serde_json::from_slice::<Json>(&message.payload));
+        if let Some(Ok(advisory)) = advisory
+            && let Some(seq) = advisory["stream_seq"].as_u64()
+        {
+            warn!(stream = %bound.stream, seq, "message reached max_deliver");
+            self.insert(seq);
+        }
+    }
+
+    pub(super) fn insert(&mut self, seq: u64) {
+        if self.sequences.len() < MAX_SEQUENCES {
+            self.sequences.insert(seq);
+        }
+    }
+
+    /// Returns the next message to fetch.
+    pub(super) fn first(&self) -> Option<u64> {
+        self.sequences
+            .first()
+            .copied()
+            .filter(|_| !self.is_fetch_paused)
+    }
+
+    pub(super) fn remove(&mut self, seq: u64) {
+        self.sequences.remove(&seq);
+    }
+
+    pub(super) const fn pause(&mut self) {
+        self.is_fetch_paused = true;
+    }
+
+    pub(super) const fn resume(&mut self) {
+        (self.is_scan_paused, self.is_fetch_paused) = (false, false);
+    }
+}
+
+/// Subscribes to the consumer's advisories. Of several gateways, one receives each.
+pub(super) async fn subscribe(line: &Line, bound: &Bound) -> Result<Reader, Unsent> {
+    let subject = format!("{ADVISORIES}{}.{}", bound.stream, bound.name);
+    let group = QueueGroup::parse("weida-gateway").ok();
+    line.subscribe(&subject, group.as_ref()).await
+}
+
+pub(in crate::bridge) fn is_advisory(subject: &str) -> bool {
+    subject.starts_with(ADVISORIES)
+}
+
+/// Finds messages whose advisory was missed. Returns `None` if that cannot be decided yet.
+///
+/// This works only for a work queue, which keeps exactly the unacknowledged messages. In other
+/// streams an exhausted message looks like the acknowledged ones around it.
+pub(super) async fn scan(
+    api: &Api,
+    bound: &Bound,
+    filters: &[Subject],
+) -> Result<Option<Vec<u64>>, ApiError> {
+    let stream = &bound.stream;
+    let info = api
+        .ask(&format!("STREAM.INFO.{stream}"), &json!({}))
+        .await?;
+    let mut found = Vec::new();
+    if info["config"]["retention"] != "workqueue" {
+        return Ok(Some(found));
+    }
+    let state = consumer_state(api, bound).await?;
+    // A pending message cannot be told from an exhausted one.
+    if state.ack_pending > 0 {
+        return Ok(None);
+    }
+    let all = Some(">").filter(|_| filters.is_empty());
+    for filter in filters.iter().map(Subject::as_str).chain(all) {
+        let mut next = 1;
+        while next <= state.last_stream_seq
+            && found.len() < MAX_SCANNED
+            && let Some(message) = message_from(api, stream, next, filter).await?
+            && message.revision <= state.last_stream_seq
+        {
+            found.push(message.revision);
+            next = message.revision + 1;
+        }
+    }
+    if !found.is_empty() {
+        let messages = found.len();
+        warn!(%stream, messages, "found messages that reached max_deliver while the route was disconnected");
+    }
+    Ok(Some(found))
+}
+
+/// Reads a message from the stream as if it had been delivered. Returns `None` if it is gone.
+pub(super) async fn fetch(
+    api: &Api,
+    bound: &Bound,
+    filters: &[Subject],
+    seq: u64,
+) -> Result<Option<Result<Incoming, Unreadable>>, ApiError> {
+    let Some(stored) = message(api, &bound.stream, seq).await? else {
+        return Ok(None);
+    };
+    let is_selected = |filter: &Subject| matches(filter.as_str(), &stored.subject);
+    if !filters.is_empty() && !filters.iter().any(is_selected) {
+        return Ok(None);
+    }
+    let reply = bound.ack_subject(bound.max_deliver.unwrap_or(1), seq, seq);
+    Ok(Some(stored.into_delivery(reply)))
+}

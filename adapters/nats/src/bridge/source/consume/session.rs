@@ -1,0 +1,569 @@
+//! Reads a consumer over one connection.
+//!
+//! ```text
+//! Idle ──route runs──> Pulling ──suspended or stopping──> Unsubscribing ──> Idle
+//! ```
+//!
+//! Messages are returned only in `Idle`. Earlier, the server would redeliver them to one of this
+//! client's own pull requests.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use weida_bridge::ConnectionState;
+
+use super::{Consumer, exhausted, unreadable};
+use crate::bridge::source::fetcher::{Fetcher, of_status};
+use crate::client::{
+    AckMode, Api, Bound, End, Incoming, Line, Outgoing, Reader, Seat, Unreadable, Wire, bind,
+    consumer_state,
+};
+use crate::codec::Subject;
+use crate::metrics::Ended;
+use crate::state::{AckKind, ConsumerState, Pull, PullTerms, Recovery};
+
+/// The most messages or confirmations read in one turn.
+const ROUND: usize = 256;
+/// The time for messages at the sink to finish, before the others are returned without them.
+const RETURN_DELAY: Duration = Duration::from_millis(500);
+/// The least time without pulling after messages were returned.
+const MIN_IDLE: Duration = Duration::from_secs(1);
+/// The most time that recalled messages at the sink keep the source from pulling again.
+const MAX_IDLE: Duration = Duration::from_secs(10);
+/// The time for the last acknowledgements at shutdown.
+const LAST_ACKS: Duration = Duration::from_secs(1);
+/// The most stream sequences that a takeover asks to have redelivered.
+const MAX_TAKEOVER: u64 = 16_384;
+
+enum Phase {
+    /// Not subscribed. `since` is `None` at the start of a connection.
+    Idle {
+        since: Option<Instant>,
+    },
+    Pulling(Box<Pulling>),
+    /// Receives the messages in transit.
+    Unsubscribing(Reader),
+}
+
+struct Pulling {
+    reader: Reader,
+    pull: Pull,
+    recovery: Option<Recovery>,
+    /// A gap after this shows that another client reads the consumer too.
+    last_consumer_seq: Option<u64>,
+}
+
+impl Phase {
+    /// Returns the next delivery or status. Cancel safe.
+    async fn next(&mut self) -> Option<Result<Incoming, Unreadable>> {
+        match self {
+            Self::Idle { .. } => pending().await,
+            Self::Pulling(pulling) => pulling.reader.next().await,
+            Self::Unsubscribing(reader) => reader.next().await,
+        }
+    }
+}
+
+pub(super) struct Session<'a> {
+    consumer: &'a mut Consumer,
+    wire: &'a mut Wire,
+    seat: &'a Seat,
+    line: Line,
+    api: Api,
+    bound: Bound,
+    fetcher: Fetcher,
+    /// The inbox to which the server confirms acknowledgements.
+    ack_inbox: String,
+    confirmations: Reader,
+    advisories: Reader,
+    /// Whether missing messages were lost by this gateway, and not taken by another client.
+    may_take_over: bool,
+    /// Set at shutdown: the time until which the route may finish its messages.
+    drain_until: Option<Instant>,
+}
+
+impl<'a> Session<'a> {
+    /// Finds or creates the consumer.
+    pub(super) async fn open(
+        consumer: &'a mut Consumer,
+        wire: &'a mut Wire,
+        seat: &'a Seat,
+    ) -> Result<Self, End> {
+        if !wire.facts.inbox {
+            return Err(End::NO_INBOX);
+        }
+        let (line, facts) = (wire.line.clone(), wire.facts.clone());
+        let api = Api::new(line.clone(), consumer.domain.as_deref());
+        let bound = seat
+            .attend(wire, bind(&api, &facts, &consumer.origin))
+            .await??;
+        let ack_inbox = line.new_inbox();
+        let confirmations = line.subscribe(&format!("{ack_inbox}.*"), None).await;
+        let confirmations = confirmations.map_err(|_gone| End::LOST)?;
+        seat.round_trip(wire).await?;
+        if consumer.suspicion.is_raised(Instant::now(), bound.ack_wait) {
+            for message in seat.attend(wire, unreadable::find(&api, &bound)).await? {
+                consumer.receive(message, Instant::now(), &seat.metrics);
+            }
+            consumer.suspicion.settle();
+        }
+        let advisories = exhausted::subscribe(&line, &bound).await;
+        consumer.pending.reconnected();
+        consumer.source.set_state(ConnectionState::Connected);
+        Ok(Self {
+            may_take_over: consumer.origin.exclusive || consumer.is_shared == Some(false),
+            fetcher: Fetcher::new(&api, &bound)?,
+            advisories: advisories.map_err(|_gone| End::LOST)?,
+            consumer,
+            wire,
+            seat,
+            line,
+            api,
+            bound,
+            ack_inbox,
+            confirmations,
+            drain_until: None,
+        })
+    }
+
+    pub(super) async fn run(mut self, stop: &CancellationToken) -> Result<Infallible, End> {
+        let mut phase = Phase::Idle { since: None };
+        let mut progress = interval(self.bound.ack_wait / 3);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stopped = pin!(stop.cancelled());
+        loop {
+            let now = Instant::now();
+            self.send_acks(now).await?;
+            self.follow_route(now);
+            phase = self.advance(phase, now).await?;
+            if let Some(until) = self.drain_until {
+                let is_done =
+                    matches!(phase, Phase::Idle { .. }) && self.consumer.pending.is_empty();
+                if is_done || now >= until + RETURN_DELAY + LAST_ACKS {
+                    // The server does not confirm a NAK, and closing at once could discard it.
+                    let _answered: bool = self.line.round_trip(LAST_ACKS).await;
+                    return Err(End::SHUTDOWN);
+                }
+            }
+            let wake_at = self.next_deadline(&phase, now);
+            let consumer = &mut *self.consumer;
+            tokio::select! {
+                () = &mut stopped, if self.drain_until.is_none() => {
+                    self.drain_until = Some(Instant::now() + self.seat.drain);
+                }
+                heard = self.wire.watch.next() => {
+                    self.fetcher.hear(self.seat.judge(&self.line, heard)?)?;
+                }
+                first = self.confirmations.next() => self.on_confirmations(first.ok_or(End::LOST)?),
+                () = consumer.source.acks(&mut consumer.acks) => consumer.take_acks(),
+                message = phase.next() => self.on_message(&mut phase, message).await?,
+                Some(advisory) = self.advisories.next() => {
+                    consumer.exhausted.on_advisory(&self.bound, advisory);
+                }
+                _ = progress.tick() => self.send_progress().await?,
+                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {
+                    self.on_timeout(&mut phase)?;
+                }
+            }
+        }
+    }
+
+    /// Recalls the route's messages when it is suspended, or when the time to drain is over.
+    fn follow_route(&mut self, now: Instant) {
+        let consumer = &mut *self.consumer;
+        let is_suspended = consumer.source.is_suspended();
+        // Other clients may take the messages now.
+        self.may_take_over &= !is_suspended;
+        match self.drain_until {
+            Some(until) if is_suspended || until <= now => consumer.recall(),
+            None if is_suspended && consumer.may_return(&self.bound) => consumer.recall(),
+            Some(_) | None => {}
+        }
+        if self
+            .drain_until
+            .is_some_and(|until| until + RETURN_DELAY <= now)
+        {
+            let unfinished = consumer.pending.routed();
+            if !unfinished.is_empty() {
+                info!(
+                    returned = unfinished.len(),
+                    "drain timed out with messages in flight"
+                );
+            }
+            for seq in unfinished {
+                match consumer.is_at_most_once {
+                    true => consumer.pending.acknowledge(seq, AckKind::Ack),
+                    false => consumer.pending.mark_returned(seq),
+                }
+            }
+        }
+    }
+
+    /// Does the work of the current phase, and returns the next one.
+    async fn advance(&mut self, phase: Phase, now: Instant) -> Result<Phase, End> {
+        let consumer = &mut *self.consumer;
+        let is_releasing =
+            self.drain_until.is_some() || consumer.recalled || consumer.pending.has_returned();
+        if is_releasing {
+            for (seq, _) in consumer.received.drain(..) {
+                consumer.pending.mark_returned(seq);
+            }
+        }
+        let mut pulling = match phase {
+            Phase::Pulling(mut pulling) if is_releasing => {
+                pulling.reader.part(&self.line);
+                return Ok(Phase::Unsubscribing(pulling.reader));
+            }
+            Phase::Pulling(pulling) => pulling,
+            Phase::Unsubscribing(_) => return Ok(phase),
+            Phase::Idle { since } => {
+                let has_waited = |delay| since.is_none_or(|since| since + delay <= now);
+                let is_settled = consumer.source.outstanding() == 0;
+                let has_timed_out = match self.drain_until {
+                    Some(until) => until + RETURN_DELAY <= now,
+                    None => has_waited(RETURN_DELAY),
+                };
+                // A recalled message that is still at the sink may come back, and must stay first.
+                let may_resume = self.drain_until.is_none()
+                    && !consumer.source.is_suspended()
+                    && has_waited(if is_settled { MIN_IDLE } else { MAX_IDLE });
+                if is_settled || has_timed_out {
+                    self.return_messages().await?;
+                }
+                if !may_resume {
+                    return Ok(phase);
+                }
+                self.consumer.recalled = false;
+                self.start_pulling().await?
+            }
+        };
+        self.pull(&mut pulling).await?;
+        Ok(Phase::Pulling(pulling))
+    }
+
+    fn next_deadline(&self, phase: &Phase, now: Instant) -> Option<Instant> {
+        let (mut steps, mut due) = (
+            [None; 3],
+            [self.consumer.pending.next_deadline(), None, None],
+        );
+        match phase {
+            Phase::Idle { since } => {
+                steps = [RETURN_DELAY, MIN_IDLE, MAX_IDLE].map(|delay| Some((*since)? + delay));
+            }
+            Phase::Pulling(pulling) => {
+                due[1] = pulling.pull.watchdog();
+                due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
+            }
+            Phase::Unsubscribing(_) => {}
+        }
+        if let Some(until) = self.drain_until {
+            let delays = [Duration::ZERO, RETURN_DELAY, RETURN_DELAY + LAST_ACKS];
+            steps = delays.map(|delay| Some(until + delay));
+        }
+        let steps = steps.into_iter().flatten().filter(|step| *step > now);
+        due.into_iter().flatten().chain(steps).min()
+    }
+
+    fn on_timeout(&mut self, phase: &mut Phase) -> Result<(), End> {
+        let now = Instant::now();
+        for seq in self.consumer.pending.expire(now) {
+            warn!(
+                seq,
+                "acknowledgement not confirmed, message may be redelivered"
+            );
+        }
+        if let Phase::Pulling(pulling) = phase
+            && pulling.pull.is_silent(now)
+        {
+            return Err(End::new(Ended::Silent, "the consumer stopped responding"));
+        }
+        Ok(())
+    }
+
+    /// Fetches the consumer's state, with the number of its pending messages that this source holds.
+    async fn state(&mut self) -> Result<(ConsumerState, u64), End> {
+        let state = self
+            .request(consumer_state(&self.api.clone(), &self.bound.clone()))
+            .await??;
+        Ok((state, self.consumer.pending.held().count() as u64))
+    }
+
+    /// Awaits a request while handling the server's notices.
+    async fn request<T>(&mut self, request: impl Future<Output = T>) -> Result<T, End> {
+        let mut request = pin!(request);
+        loop {
+            tokio::select! {
+                biased;
+                heard = self.wire.watch.next() => {
+                    self.fetcher.hear(self.seat.judge(&self.line, heard)?)?;
+                }
+                result = &mut request => return Ok(result),
+            }
+        }
+    }
+
+    async fn start_pulling(&mut self) -> Result<Box<Pulling>, End> {
+        let reader = self.fetcher.subscribe(&self.line).await?;
+        let (state, held) = self.state().await?;
+        let ack_wait = match state.redelivered {
+            0 => self.bound.ack_wait,
+            _ => self.bound.longest_wait,
+        };
+        let recovery = Recovery::start(&state, held, ack_wait, Instant::now());
+        let may_take_over = std::mem::take(&mut self.may_take_over);
+        if recovery.is_some() && may_take_over && state.waiting_pulls == 0 {
+            self.take_over(&state).await?;
+        }
+        self.consumer.is_shared.get_or_insert(false);
+        Ok(Box::new(Pulling {
+            reader,
+            pull: Pull::new(PullTerms::new(self.consumer.origin.batch), Instant::now()),
+            recovery,
+            last_consumer_seq: None,
+        }))
+    }
+
+    /// Has the server redeliver the missing messages now. It ignores sequences that are not pending.
+    async fn take_over(&mut self, state: &ConsumerState) -> Result<(), End> {
+        let last = state.last_stream_seq;
+        let first = state.ack_floor.max(last.saturating_sub(MAX_TAKEOVER)) + 1;
+        let missing = (first..=last).filter(|seq| !self.consumer.pending.contains(*seq));
+        let subjects = missing.map(|seq| self.bound.ack_subject(1, seq, state.last_consumer_seq));
+        let mut subjects: Vec<Subject> = subjects.filter_map(|text| text.parse().ok()).collect();
+        let Some(last) = subjects.pop() else {
+            return Ok(());
+        };
+        for subject in &subjects {
+            send(&self.line, subject, AckKind::Nak, None).await?;
+        }
+        // Once the last one is confirmed, a pull request gets these messages before any new one.
+        let (line, nak) = (
+            self.line.clone(),
+            Outgoing::new(last, AckKind::Nak.to_payload()),
+        );
+        if let Err(error) = self
+            .request(line.request(&nak, line.answer_timeout()))
+            .await?
+        {
+            debug!(%error, "redelivery request not confirmed");
+        }
+        Ok(())
+    }
+
+    /// Passes received messages to the route, and requests as many as there is room for.
+    async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), End> {
+        let mut limit = self.consumer.origin.in_flight;
+        if self.consumer.source.is_suspended() {
+            limit = 0;
+        }
+        self.fetch_exhausted(limit).await?;
+        if let Some(recovery) = &mut pulling.recovery
+            && recovery.check_at <= Instant::now()
+        {
+            let (state, held) = self.state().await?;
+            if recovery.check(&state, held, Instant::now()) {
+                pulling.recovery = None;
+                self.consumer.source.set_state(ConnectionState::Connected);
+            } else if recovery.is_slow() && !self.consumer.received.is_empty() {
+                let (Bound { stream, name, .. }, missing) = (&self.bound, recovery.missing);
+                let reason = format!(
+                    "waiting up to ack_wait for {missing} earlier messages of stream {stream} that \
+                     consumer {name} has not had acknowledged"
+                );
+                self.consumer
+                    .source
+                    .set_state(ConnectionState::Reconnecting(reason.into()));
+            }
+        }
+        let now = Instant::now();
+        match &pulling.recovery {
+            Some(recovery) if limit > 0 => limit = recovery.limit(limit, now),
+            Some(_) => {}
+            None => self.consumer.offer_received(),
+        }
+        while let Some(ask) = pulling
+            .pull
+            .next_ask(self.consumer.pending.room(limit), now)
+        {
+            let sent = self.fetcher.send(&self.line, ask).await;
+            sent.map_err(|_gone| End::LOST)?;
+        }
+        Ok(())
+    }
+
+    /// Reads messages that have reached `max_deliver` directly from the stream.
+    async fn fetch_exhausted(&mut self, limit: u32) -> Result<(), End> {
+        if !self.consumer.exhausted.has_work(&self.bound) {
+            return Ok(());
+        }
+        let (api, bound) = (self.api.clone(), self.bound.clone());
+        let filters = self.consumer.origin.filters.clone();
+        if self.consumer.exhausted.is_scan_due() {
+            let found = self
+                .request(exhausted::scan(&api, &bound, &filters))
+                .await?;
+            self.consumer.exhausted.on_scan(found);
+        }
+        while self.consumer.pending.room(limit) > 0
+            && let Some(seq) = self.consumer.exhausted.first()
+        {
+            if !self.consumer.pending.contains(seq) {
+                match self
+                    .request(exhausted::fetch(&api, &bound, &filters, seq))
+                    .await?
+                {
+                    Ok(Some(message)) => {
+                        self.seat.metrics.max_deliveries.add(1);
+                        self.consumer
+                            .receive(message, Instant::now(), &self.seat.metrics);
+                    }
+                    Ok(None) => {}
+                    Err(error) => {
+                        debug!(%error, seq, "failed to fetch message that reached max_deliver");
+                        self.consumer.exhausted.pause();
+                        break;
+                    }
+                }
+            }
+            self.consumer.exhausted.remove(seq);
+        }
+        Ok(())
+    }
+
+    async fn on_message(
+        &mut self,
+        phase: &mut Phase,
+        message: Option<Result<Incoming, Unreadable>>,
+    ) -> Result<(), End> {
+        let (now, metrics) = (Instant::now(), &*self.seat.metrics);
+        let Phase::Pulling(pulling) = phase else {
+            match message {
+                Some(Ok(Incoming {
+                    status: Some(_), ..
+                })) => {}
+                Some(message) => {
+                    // It was sent before the server knew that this client is leaving.
+                    if let Some((address, true)) = self.consumer.receive(message, now, metrics) {
+                        self.consumer.received.pop();
+                        self.consumer.pending.mark_returned(address.stream_seq);
+                    }
+                }
+                None => {
+                    // A 2.9 server discards the open pull requests only when asked for the state.
+                    if !matches!(timeout(LAST_ACKS, self.state()).await, Ok(Ok(_))) {
+                        debug!("consumer did not respond after unsubscribing");
+                    }
+                    *phase = Phase::Idle {
+                        since: Some(Instant::now()),
+                    };
+                }
+            }
+            return Ok(());
+        };
+        let Pulling {
+            reader,
+            pull,
+            recovery,
+            last_consumer_seq,
+        } = &mut **pulling;
+        let first = message.ok_or(End::LOST)?;
+        let more = std::iter::from_fn(|| reader.try_next()).take(ROUND);
+        for message in std::iter::once(first).chain(more) {
+            if let Ok(message) = &message
+                && let Some((code, text)) = &message.status
+            {
+                of_status(pull, message, *code, text)?;
+                continue;
+            }
+            pull.on_message(now);
+            let Some((address, is_new)) = self.consumer.receive(message, now, metrics) else {
+                continue;
+            };
+            let last = last_consumer_seq.replace(address.consumer_seq);
+            if last.is_some_and(|last| address.consumer_seq > last.saturating_add(1)) {
+                self.consumer.is_shared = Some(true);
+            }
+            if let Some(recovery) = recovery.as_mut().filter(|_| is_new) {
+                recovery.on_message(address.stream_seq, now);
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_acks(&mut self, now: Instant) -> Result<(), End> {
+        let is_confirmed = self.consumer.origin.ack_mode == AckMode::Double;
+        let deadline = now + self.line.answer_timeout();
+        while let Some((seq, subject, kind)) = self.consumer.pending.next_ack(deadline) {
+            let reply = is_confirmed.then(|| format!("{}.{seq}", self.ack_inbox));
+            send(&self.line, &subject, kind, reply).await?;
+            if !is_confirmed {
+                self.confirm(seq);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_confirmations(&mut self, first: Result<Incoming, Unreadable>) {
+        let mut next = Some(first);
+        for more in (0..ROUND).rev() {
+            let Some(answer) = next else { break };
+            // A status means that no consumer received the acknowledgement, so it is sent again.
+            if let Ok(Incoming {
+                status: None,
+                subject,
+                ..
+            }) = answer
+                && let Some(Ok(seq)) = subject.rsplit('.').next().map(str::parse)
+            {
+                self.confirm(seq);
+            }
+            next = (more > 0).then(|| self.confirmations.try_next()).flatten();
+        }
+    }
+
+    fn confirm(&mut self, seq: u64) {
+        match self.consumer.pending.confirm(seq) {
+            Some(AckKind::Ack) => self.seat.metrics.acked.add(1),
+            Some(AckKind::Term) => self.seat.metrics.terminated.add(1),
+            Some(AckKind::Nak | AckKind::Progress) | None => {}
+        }
+    }
+
+    /// Restarts the `ack_wait` of all held messages.
+    async fn send_progress(&mut self) -> Result<(), End> {
+        self.consumer.exhausted.resume();
+        let held = self.consumer.pending.held();
+        let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
+        for subject in &subjects {
+            send(&self.line, subject, AckKind::Progress, None).await?;
+        }
+        Ok(())
+    }
+
+    async fn return_messages(&mut self) -> Result<(), End> {
+        for message in self.consumer.pending.take_returned() {
+            // The server would not redeliver it, and a NAK would only end its `ack_wait` early.
+            if self
+                .bound
+                .max_deliver
+                .is_some_and(|max| message.delivered >= max)
+            {
+                self.consumer.exhausted.insert(message.stream_seq);
+                continue;
+            }
+            send(&self.line, &message.subject, AckKind::Nak, None).await?;
+            self.seat.metrics.nacked.add(1);
+        }
+        Ok(())
+    }
+}
+
+async fn send(line: &Line, to: &Subject, kind: AckKind, reply: Option<String>) -> Result<(), End> {
+    let sent = line.say(to, kind.to_payload(), reply).await;
+    sent.map_err(|_gone| End::LOST)
+}

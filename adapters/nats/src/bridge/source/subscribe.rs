@@ -1,0 +1,326 @@
+//! Feeds the messages of a core subscription into a route, and sends replies to requesters.
+//!
+//! The socket is always read, because a server disconnects a slow consumer. Messages that neither
+//! the route nor the backlog has room for are dropped and counted.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use weida_bridge::{
+    Ack, AckTag, Claim, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle,
+};
+
+use super::convert::Converter;
+use crate::bridge::headers::from_reply;
+use crate::bridge::settle::ServiceError;
+use crate::client::{Connection, End, Event, Notice, Role, Seat, SubjectOrigin, may_not_read};
+use crate::codec::{Headers, MessageRef, PublishRef, Subject};
+use crate::metrics::{BrokerMetrics, Ended};
+
+/// Replies are dropped while this many bytes wait for a server that does not read.
+const MAX_BUFFERED_REPLIES: usize = 64 << 20;
+
+/// How long a queue group keeps its subscription at a server in lame duck mode, so that the whole
+/// cluster learns of the new one first.
+const HANDOVER: Duration = Duration::from_secs(1);
+
+/// The source of a route that reads a subject.
+pub(crate) struct Subscriber {
+    origin: SubjectOrigin,
+    is_request: bool,
+    converter: Converter,
+    source: SourceHandle,
+    /// Whether the route left a full backlog at the last poll.
+    is_full: bool,
+    /// The reply subjects of open requests. They stay valid on the next connection.
+    reply_subjects: HashMap<AckTag, Subject>,
+    next_tag: AckTag,
+    acks: Vec<Ack>,
+    /// Replies and errors that have not been written yet.
+    replies: Vec<(Subject, Outcome)>,
+    /// The connection to a server in lame duck mode, which is read until another one takes over.
+    previous: Option<(Connection, Arc<BrokerMetrics>)>,
+}
+
+impl Subscriber {
+    pub(super) fn new(
+        route: &Route,
+        origin: &SubjectOrigin,
+        converter: Converter,
+        source: SourceHandle,
+    ) -> Self {
+        Self {
+            origin: origin.clone(),
+            is_request: route.is_request,
+            converter,
+            source,
+            is_full: false,
+            reply_subjects: HashMap::new(),
+            next_tag: 0,
+            acks: Vec::new(),
+            replies: Vec::new(),
+            previous: None,
+        }
+    }
+
+    /// Serves the subscription until `stop`.
+    async fn run(
+        &mut self,
+        connection: &mut Connection,
+        seat: &Seat,
+        stop: &CancellationToken,
+    ) -> Result<(), End> {
+        self.subscribe(connection, seat).await?;
+        self.set_state(ConnectionState::Connected);
+        let mut stopped = pin!(stop.cancelled());
+        let mut handover = pin!(sleep(HANDOVER));
+        loop {
+            let now = Instant::now();
+            while let Some(event) = connection.next_event()? {
+                match event {
+                    Event::Message(message) => self.receive(message, now, &seat.metrics),
+                    Event::Pong(_) => {}
+                    Event::Notice(notice) => {
+                        seat.record(&notice)?;
+                        if let Notice::MayNotSubscribe { subject, .. } = notice {
+                            return Err(may_not_read(&subject));
+                        }
+                    }
+                }
+            }
+            self.write_replies(connection, &seat.metrics);
+            tokio::select! {
+                biased;
+                () = &mut stopped => return Ok(()),
+                () = self.source.acks(&mut self.acks) => self.take_acks(),
+                () = &mut handover, if self.previous.is_some() => {
+                    self.leave_previous(seat).await;
+                }
+                exchanged = exchange(&mut self.previous) => self.read_previous(exchanged),
+                exchanged = connection.exchange() => {
+                    exchanged?;
+                    self.limit_backlog(&seat.metrics);
+                }
+            }
+        }
+    }
+
+    /// Subscribes, and takes over from the connection to a server in lame duck mode.
+    async fn subscribe(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+        let metrics = &*seat.metrics;
+        connection.subscribe(self.origin.subject.clone(), self.origin.queue.clone());
+        // Outside a queue group both connections receive each message. Servers forward a message to
+        // each other in their own time, so one that is between them now can be missed.
+        let is_duplicated = self.previous.is_some() && self.origin.queue.is_none();
+        let receive = |message: MessageRef<'_>| {
+            if !is_duplicated {
+                self.receive(message, Instant::now(), metrics);
+            }
+        };
+        seat.ping(connection, receive).await?;
+        if is_duplicated && self.leave_previous(seat).await {
+            seat.ping(connection, |_| {}).await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the previous connection. Returns whether it delivered everything until now.
+    async fn leave_previous(&mut self, seat: &Seat) -> bool {
+        match self.previous.take() {
+            Some((mut previous, _)) => self.unsubscribe(&mut previous, seat).await.is_ok(),
+            None => false,
+        }
+    }
+
+    /// Ends the subscription and receives the messages that are in transit.
+    async fn unsubscribe(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+        connection.unsubscribe();
+        let receive =
+            |message: MessageRef<'_>| self.receive(message, Instant::now(), &seat.metrics);
+        seat.ping(connection, receive).await
+    }
+
+    /// Unsubscribes, and waits until the route has all messages and all requests are answered.
+    async fn drain(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+        self.leave_previous(seat).await;
+        self.unsubscribe(connection, seat).await?;
+        loop {
+            while connection.next_event()?.is_some() {}
+            self.write_replies(connection, &seat.metrics);
+            if self.source.backlog() + self.source.outstanding() == 0 {
+                return seat.ping(connection, |_| {}).await;
+            }
+            tokio::select! {
+                () = self.source.acks(&mut self.acks) => self.take_acks(),
+                exchanged = connection.exchange() => exchanged?,
+            }
+        }
+    }
+
+    fn receive(&mut self, message: MessageRef<'_>, now: Instant, metrics: &BrokerMetrics) {
+        let reply_subject = self.is_request.then(|| reply_subject(message)).flatten();
+        if self.is_request && reply_subject.is_none() {
+            return metrics.no_reply_subject.add(1);
+        }
+        if self.is_full {
+            let outcome = Outcome::Dropped(DropCause::QueueFull);
+            self.source.discard(message.payload.len(), &outcome);
+            metrics.slow_consumer.add(1);
+            if self.replies.len() < self.origin.buffer_messages {
+                self.replies
+                    .extend(reply_subject.map(|subject| (subject, outcome)));
+            }
+            return;
+        }
+        let Some(mut converted) = self.converter.message(message, now, metrics) else {
+            return;
+        };
+        // A requester may ask again, and the route knows whether it may be asked twice.
+        converted.envelope.at_most_once = !self.is_request;
+        let tag = reply_subject.map(|subject| {
+            self.next_tag += 1;
+            self.reply_subjects.insert(self.next_tag, subject);
+            self.next_tag
+        });
+        converted.offer(&mut self.source, tag);
+    }
+
+    /// Applies the backlog's bounds. Call it after the route has had a chance to admit messages.
+    fn limit_backlog(&mut self, metrics: &BrokerMetrics) {
+        let max_messages = self.origin.buffer_messages;
+        if self.source.backlog() > max_messages {
+            metrics
+                .slow_consumer
+                .add(self.source.shed(max_messages) as u64);
+        }
+        self.is_full = self.source.backlog() >= max_messages
+            || self.source.backlog_bytes() >= self.origin.buffer_bytes;
+    }
+
+    fn take_acks(&mut self) {
+        for ack in self.acks.drain(..) {
+            let subject = self.reply_subjects.remove(&ack.tag);
+            self.replies
+                .extend(subject.map(|subject| (subject, ack.outcome)));
+        }
+    }
+
+    fn write_replies(&mut self, connection: &mut Connection, metrics: &BrokerMetrics) {
+        for (subject, outcome) in self.replies.drain(..) {
+            if connection.buffered() > MAX_BUFFERED_REPLIES {
+                metrics.reply_undeliverable.add(1);
+                continue;
+            }
+            let mut send = |headers: &Headers, payload: &[u8]| {
+                let (subject, reply) = (&subject, None);
+                connection.publish(PublishRef {
+                    subject,
+                    reply,
+                    headers,
+                    payload,
+                })
+            };
+            let error = match &outcome {
+                Outcome::Reply(reply) if send(&from_reply(reply), &reply.payload).is_ok() => {
+                    continue;
+                }
+                Outcome::Reply(_) => ServiceError::of(&Outcome::Refused(Refusal::TooLarge)),
+                failure => ServiceError::of(failure),
+            };
+            if send(&error.to_headers(), b"").is_err() {
+                metrics.reply_undeliverable.add(1);
+            }
+        }
+    }
+
+    /// Receives the messages in the previous connection's read buffer.
+    fn read_previous(&mut self, exchanged: Result<(), End>) {
+        let (Some((mut connection, metrics)), Ok(())) = (self.previous.take(), exchanged) else {
+            return;
+        };
+        self.limit_backlog(&metrics);
+        let now = Instant::now();
+        loop {
+            match connection.next_event() {
+                Ok(Some(Event::Message(message))) => self.receive(message, now, &metrics),
+                Ok(Some(Event::Pong(_) | Event::Notice(_))) => {}
+                Ok(None) => break,
+                Err(_) => return,
+            }
+        }
+        self.write_replies(&mut connection, &metrics);
+        self.previous = Some((connection, metrics));
+    }
+}
+
+/// Polls the previous connection, if there is one. Cancel safe.
+async fn exchange(previous: &mut Option<(Connection, Arc<BrokerMetrics>)>) -> Result<(), End> {
+    match previous {
+        Some((connection, _)) => connection.exchange().await,
+        None => pending().await,
+    }
+}
+
+/// Returns the subject for the reply, unless it is one of the server's own.
+///
+/// The requester chooses this subject, so it could have the gateway call a system API or write to
+/// a bucket. Requests that the server itself sends are answered below `$SYS._INBOX`.
+fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
+    let reply = std::str::from_utf8(message.reply?).ok()?;
+    if reply.starts_with('$') && !reply.starts_with("$SYS._INBOX.") {
+        // Every message from a stream has such a subject, and a reply would acknowledge it.
+        if !reply.starts_with("$JS.ACK.") {
+            warn!(reply = ?Claim(reply), "request ignored: its reply subject is a system subject");
+        }
+        return None;
+    }
+    Subject::parse(reply).ok()
+}
+
+impl Role for Subscriber {
+    type Connection = Connection;
+
+    async fn serve(
+        &mut self,
+        mut connection: Connection,
+        seat: &Seat,
+        stop: &CancellationToken,
+    ) -> End {
+        if let Err(end) = self.run(&mut connection, seat, stop).await {
+            if end.ended == Ended::LameDuck {
+                self.previous = Some((connection, Arc::clone(&seat.metrics)));
+                self.read_previous(Ok(()));
+            }
+            return end;
+        }
+        if timeout(seat.drain, self.drain(&mut connection, seat))
+            .await
+            .is_err()
+        {
+            let remaining = self.source.backlog().max(self.source.outstanding());
+            info!(remaining, "drain timed out with messages in flight");
+        }
+        End::SHUTDOWN
+    }
+
+    async fn idle(&mut self) -> Infallible {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.source.acks(&mut self.acks) => self.take_acks(),
+                exchanged = exchange(&mut self.previous) => self.read_previous(exchanged),
+            }
+        }
+    }
+
+    fn set_state(&self, state: ConnectionState) {
+        self.source.set_state(state);
+    }
+}

@@ -1,0 +1,316 @@
+//! A connection that its route polls directly.
+//!
+//! There is no task or channel between the route and the socket. Operations are encoded into one
+//! write buffer, and messages are parsed in place. Errors and `PONG`s arrive in order with the
+//! messages, so a `PING` confirms exactly the operations before it.
+
+mod handshake;
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use async_nats::ServerInfo;
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use super::config::Broker;
+use super::end::End;
+use super::notice::Notice;
+use super::wire::{Facts, Unsent};
+use crate::codec::{
+    ClientOp, Decoded, Limits, MessageRef, Op, PublishRef, QueueGroup, ServerOp, Sid, Subject,
+    Violation,
+};
+use crate::metrics::{BrokerMetrics, Ended};
+
+/// Servers allow a `max_payload` of up to 64 MiB, and `INFO` lists a whole cluster.
+const LIMITS: Limits = Limits {
+    max_line_bytes: 64 << 10,
+    max_info_bytes: 2 << 20,
+    max_payload_bytes: 65 << 20,
+};
+/// The read buffer starts at `MIN_READ` bytes and doubles up to `MAX_READ` while reads fill it.
+const MIN_READ: usize = 2 << 10;
+const MAX_READ: usize = 64 << 10;
+/// Publishers stop encoding when the write buffer reaches this size.
+const MAX_WRITE: usize = 128 << 10;
+/// A buffer that a large message has grown beyond this is freed once it is empty.
+const MAX_IDLE_BUFFER: usize = 512 << 10;
+/// Ping intervals without a sign of life after which the connection is closed.
+const MAX_SILENT_INTERVALS: u32 = 2;
+
+trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
+
+/// An authenticated connection with at most one subscription.
+pub(crate) struct Connection {
+    stream: Box<dyn Stream>,
+    facts: Facts,
+    pub(crate) max_payload: usize,
+    pub(crate) answer_timeout: Duration,
+    metrics: Arc<BrokerMetrics>,
+    read: Vec<u8>,
+    /// The number of bytes of `read` that have been returned as events.
+    parsed: usize,
+    read_size: usize,
+    /// The last read filled the buffer, so other tasks run before the next one.
+    must_yield: bool,
+    write: BytesMut,
+    written: usize,
+    write_blocked: bool,
+    pings: u64,
+    pongs: u64,
+    keepalive: Interval,
+    silent_intervals: u32,
+    /// The ping that measures the round-trip time, and when it was sent.
+    timed_ping: (u64, Instant),
+    /// The server's last error, which explains why it closed the connection.
+    last_error: Option<Box<str>>,
+}
+
+/// Something that the server sent.
+#[derive(Debug)]
+pub(crate) enum Event<'a> {
+    Message(MessageRef<'a>),
+    /// The answer to the [`ping`](Connection::ping) with this number.
+    Pong(u64),
+    Notice(Notice),
+}
+
+impl Connection {
+    fn new(
+        stream: Box<dyn Stream>,
+        info: ServerInfo,
+        broker: &Broker,
+        metrics: Arc<BrokerMetrics>,
+    ) -> Self {
+        let now = Instant::now();
+        let mut keepalive = interval_at(now + broker.ping_interval, broker.ping_interval);
+        keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            stream,
+            max_payload: info.max_payload,
+            facts: Facts::new(info),
+            answer_timeout: broker.answer_timeout,
+            metrics,
+            read: Vec::new(),
+            parsed: 0,
+            read_size: MIN_READ,
+            must_yield: false,
+            write: BytesMut::new(),
+            written: 0,
+            write_blocked: false,
+            pings: 0,
+            pongs: 0,
+            keepalive,
+            silent_intervals: 0,
+            timed_ping: (1, now),
+            last_error: None,
+        }
+    }
+
+    /// Queues a publish, unless it exceeds the server's `max_payload`.
+    pub(crate) fn publish(&mut self, publish: PublishRef<'_>) -> Result<(), Unsent> {
+        if publish.size() > self.max_payload {
+            return Err(Unsent::TooLarge);
+        }
+        publish.encode(&mut self.write);
+        Ok(())
+    }
+
+    /// Queues the connection's one subscription.
+    pub(crate) fn subscribe(&mut self, subject: Subject, queue: Option<QueueGroup>) {
+        let sid = sid();
+        ClientOp::Subscribe {
+            subject,
+            queue,
+            sid,
+        }
+        .encode(&mut self.write);
+    }
+
+    /// Queues the end of the subscription. Messages in transit are still received.
+    pub(crate) fn unsubscribe(&mut self) {
+        let (sid, after) = (sid(), None);
+        ClientOp::Unsubscribe { sid, after }.encode(&mut self.write);
+    }
+
+    /// Queues a `PING` and returns its number.
+    pub(crate) fn ping(&mut self) -> u64 {
+        ClientOp::Ping.encode(&mut self.write);
+        self.pings += 1;
+        self.pings
+    }
+
+    /// Returns the number that the next [`ping`](Self::ping) will have.
+    pub(crate) const fn next_ping(&self) -> u64 {
+        self.pings + 1
+    }
+
+    /// Returns the size of the write buffer, which is 0 once everything has been flushed.
+    pub(crate) fn buffered(&self) -> usize {
+        self.write.len()
+    }
+
+    /// Returns whether the write buffer has room for another publish.
+    pub(crate) fn is_writable(&self) -> bool {
+        self.write.len() < MAX_WRITE
+    }
+
+    /// Writes queued operations and reads, until the write buffer has been flushed or data has
+    /// arrived. Take all events before calling it again.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(crate) async fn exchange(&mut self) -> Result<(), End> {
+        poll_fn(|cx| self.poll_exchange(cx)).await
+    }
+
+    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+        while self.keepalive.poll_tick(cx).is_ready() {
+            self.silent_intervals += 1;
+            if self.silent_intervals > MAX_SILENT_INTERVALS {
+                return Poll::Ready(Err(End::SILENT));
+            }
+            self.timed_ping = (self.ping(), Instant::now());
+        }
+        let flushed = match self.write.is_empty() {
+            true => Poll::Pending,
+            false => self.poll_flush(cx),
+        };
+        // Data that has arrived comes before a write error: it may contain the reason.
+        let result = match self.poll_read(cx) {
+            Poll::Ready(read) => read,
+            Poll::Pending => ready!(flushed),
+        };
+        Poll::Ready(result.map_err(|error| match &self.last_error {
+            Some(text) => End::LOST.saying(text),
+            None => End::LOST.saying(&error.to_string()),
+        }))
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.write.len() {
+            let unwritten = &self.write[self.written..];
+            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, unwritten)? else {
+                self.write_blocked = true;
+                return Poll::Pending;
+            };
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.written += written;
+            // On a slow link, pings wait behind the data that the server is still reading.
+            if std::mem::take(&mut self.write_blocked) {
+                self.silent_intervals = 0;
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        self.written = 0;
+        self.write.clear();
+        if self.write.capacity() > MAX_IDLE_BUFFER {
+            self.write = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.must_yield) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.read.drain(..std::mem::take(&mut self.parsed));
+        if self.read.is_empty() && self.read.capacity() > MAX_IDLE_BUFFER {
+            self.read = Vec::new();
+        }
+        self.read.reserve(self.read_size);
+        let read = ready!(pin!(self.stream.read_buf(&mut self.read)).poll(cx))?;
+        if read == 0 {
+            return Poll::Ready(Err(io::Error::other("closed by the server")));
+        }
+        if read >= self.read_size {
+            self.must_yield = true;
+            self.read_size = MAX_READ.min(self.read_size * 2);
+        }
+        self.silent_intervals = 0;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Returns the next event in the read buffer, and answers the server's pings.
+    pub(crate) fn next_event(&mut self) -> Result<Option<Event<'_>>, End> {
+        loop {
+            let unparsed = &self.read[self.parsed..];
+            if MessageRef::is_at_start_of(unparsed) {
+                let parsed = MessageRef::parse(unparsed, &LIMITS).map_err(protocol_error)?;
+                return Ok(parsed.map(|(message, length)| {
+                    self.parsed += length;
+                    Event::Message(message)
+                }));
+            }
+            let Some((op, length)) = control_line(unparsed).map_err(protocol_error)? else {
+                return Ok(None);
+            };
+            self.parsed += length;
+            match op {
+                ServerOp::Ping => ClientOp::Pong.encode(&mut self.write),
+                ServerOp::Pong if self.pongs < self.pings => {
+                    self.pongs += 1;
+                    if self.pongs == self.timed_ping.0 {
+                        self.metrics.answered(self.timed_ping.1.elapsed());
+                    }
+                    self.last_error = None;
+                    return Ok(Some(Event::Pong(self.pongs)));
+                }
+                ServerOp::Error(text) => {
+                    let notice = Notice::of_error(&text);
+                    if matches!(notice, Notice::Other(_)) {
+                        self.last_error = Some(text);
+                    }
+                    return Ok(Some(Event::Notice(notice)));
+                }
+                ServerOp::Info(json) => {
+                    let Ok(info) = serde_json::from_slice::<ServerInfo>(json.as_bytes()) else {
+                        continue;
+                    };
+                    // A reload of the server can change the limit.
+                    if info.max_payload > 0 {
+                        self.max_payload = info.max_payload;
+                    }
+                    if info.lame_duck_mode {
+                        return Ok(Some(Event::Notice(Notice::LameDuck)));
+                    }
+                }
+                ServerOp::Pong | ServerOp::Ok | ServerOp::Message(_) => {}
+            }
+        }
+    }
+}
+
+/// Parses an operation without a payload, and returns it with its length.
+fn control_line(src: &[u8]) -> Result<Option<(ServerOp, usize)>, Violation> {
+    let Some(end) = memchr::memchr(b'\n', src) else {
+        let max_bytes = LIMITS.max_info_bytes;
+        return match src.len() > max_bytes {
+            true => Err(Violation::LineTooLong { max_bytes }),
+            false => Ok(None),
+        };
+    };
+    match ServerOp::decode(&mut BytesMut::from(&src[..=end]), &LIMITS)? {
+        Decoded::Op(op) => Ok(Some((op, end + 1))),
+        Decoded::NeedMore(_) => Err(Violation::UnknownOperation),
+    }
+}
+
+fn protocol_error(violation: Violation) -> End {
+    End::new(Ended::Lost, "the server violated the NATS protocol").saying(&violation.to_string())
+}
+
+fn sid() -> Sid {
+    Sid::parse("1").expect("a digit is a valid subscription ID")
+}

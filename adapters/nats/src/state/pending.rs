@@ -1,0 +1,269 @@
+//! The messages of a consumer, from delivery until the server confirms their acknowledgement.
+//!
+//! ```text
+//! insert ──> Routed ──acknowledge──> Acking ──confirmed──> (removed)
+//!               │                     ^  │
+//!               │                     └──┘ no confirmation: sent again
+//!               └──mark_returned──> Returned ──take_returned──> (removed)
+//! ```
+//!
+//! The table outlives a connection, because an acknowledgement is valid on any.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use tokio::time::Instant;
+
+use super::ack::{AckAddress, AckKind};
+use crate::codec::Subject;
+
+/// How often an unconfirmed acknowledgement is sent.
+const ACK_TRIES: u32 = 3;
+
+/// The messages of one consumer, by stream sequence.
+#[derive(Debug, Default)]
+pub(crate) struct PendingAcks {
+    entries: BTreeMap<u64, Entry>,
+    /// The number of entries that are `Returned`.
+    returned: usize,
+    /// Messages whose acknowledgement has to be sent.
+    unsent: VecDeque<u64>,
+    /// The deadline, sequence and try of each sent acknowledgement, oldest first.
+    unconfirmed: VecDeque<(Instant, u64, u32)>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    address: AckAddress,
+    state: State,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Routed,
+    Returned,
+    Acking { kind: AckKind, tries: u32 },
+}
+
+impl PendingAcks {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn contains(&self, seq: u64) -> bool {
+        self.entries.contains_key(&seq)
+    }
+
+    /// Returns how many more messages fit below `limit`.
+    pub(crate) fn room(&self, limit: u32) -> u32 {
+        limit.saturating_sub(u32::try_from(self.entries.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Returns whether a different message is held under this sequence, which means that the stream
+    /// was deleted and created again.
+    pub(crate) fn conflicts_with(&self, address: &AckAddress) -> bool {
+        self.entries.get(&address.stream_seq).is_some_and(|entry| {
+            let (old, new) = (entry.address.timestamp, address.timestamp);
+            old != new && old != 0 && new != 0
+        })
+    }
+
+    /// Records a delivery. Returns `false` for the redelivery of a message that is already held.
+    pub(crate) fn insert(&mut self, address: AckAddress) -> bool {
+        let seq = address.stream_seq;
+        let Some(entry) = self.entries.get_mut(&seq) else {
+            let state = State::Routed;
+            self.entries.insert(seq, Entry { address, state });
+            return true;
+        };
+        entry.address = address;
+        if matches!(entry.state, State::Acking { .. }) {
+            self.unsent.push_back(seq);
+        }
+        false
+    }
+
+    /// Returns the messages that are not acknowledged, in stream order.
+    pub(crate) fn held(&self) -> impl Iterator<Item = &AckAddress> {
+        self.entries.values().filter_map(|entry| match entry.state {
+            State::Routed | State::Returned => Some(&entry.address),
+            State::Acking { .. } => None,
+        })
+    }
+
+    /// Returns the sequences of the messages that the route has not finished.
+    pub(crate) fn routed(&self) -> Vec<u64> {
+        let entries = self.entries.iter();
+        let routed = entries.filter(|(_, entry)| entry.state == State::Routed);
+        routed.map(|(seq, _)| *seq).collect()
+    }
+
+    /// Queues the final acknowledgement of a message.
+    pub(crate) fn acknowledge(&mut self, seq: u64, kind: AckKind) {
+        if let Some(entry) = self.entries.get_mut(&seq) {
+            self.returned -= usize::from(entry.state == State::Returned);
+            entry.state = State::Acking { kind, tries: 0 };
+            self.unsent.push_back(seq);
+        }
+    }
+
+    /// Marks a message to be returned to the consumer.
+    pub(crate) fn mark_returned(&mut self, seq: u64) {
+        if let Some(entry) = self.entries.get_mut(&seq)
+            && entry.state == State::Routed
+        {
+            entry.state = State::Returned;
+            self.returned += 1;
+        }
+    }
+
+    pub(crate) const fn has_returned(&self) -> bool {
+        self.returned > 0
+    }
+
+    /// Removes the messages that are to be returned, in stream order.
+    pub(crate) fn take_returned(&mut self) -> Vec<AckAddress> {
+        self.returned = 0;
+        let returned = self
+            .entries
+            .extract_if(.., |_, entry| entry.state == State::Returned);
+        returned.map(|(_, entry)| entry.address).collect()
+    }
+
+    /// Returns the next acknowledgement to send, and expects its confirmation by `deadline`.
+    pub(crate) fn next_ack(&mut self, deadline: Instant) -> Option<(u64, Subject, AckKind)> {
+        loop {
+            let seq = self.unsent.pop_front()?;
+            if let Some(entry) = self.entries.get_mut(&seq)
+                && let State::Acking { kind, tries } = &mut entry.state
+            {
+                *tries += 1;
+                self.unconfirmed.push_back((deadline, seq, *tries));
+                return Some((seq, entry.address.subject.clone(), *kind));
+            }
+        }
+    }
+
+    /// Removes an acknowledged message and returns how it was acknowledged.
+    pub(crate) fn confirm(&mut self, seq: u64) -> Option<AckKind> {
+        let State::Acking { kind, .. } = self.entries.get(&seq)?.state else {
+            return None;
+        };
+        self.entries.remove(&seq);
+        while let Some(&(_, seq, tries)) = self.unconfirmed.front()
+            && !self.is_at_try(seq, tries)
+        {
+            self.unconfirmed.pop_front();
+        }
+        Some(kind)
+    }
+
+    fn is_at_try(&self, seq: u64, expected: u32) -> bool {
+        let state = self.entries.get(&seq).map(|entry| entry.state);
+        matches!(state, Some(State::Acking { tries, .. }) if tries == expected)
+    }
+
+    /// Returns when [`expire`](Self::expire) has to be called.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.unconfirmed.front().map(|(deadline, ..)| *deadline)
+    }
+
+    /// Queues overdue acknowledgements again. Returns the messages for which it gave up.
+    pub(crate) fn expire(&mut self, now: Instant) -> Vec<u64> {
+        let mut given_up = Vec::new();
+        while let Some(&(deadline, seq, tries)) = self.unconfirmed.front()
+            && deadline <= now
+        {
+            self.unconfirmed.pop_front();
+            if !self.is_at_try(seq, tries) {
+                continue;
+            }
+            if tries < ACK_TRIES {
+                self.unsent.push_back(seq);
+            } else {
+                self.entries.remove(&seq);
+                given_up.push(seq);
+            }
+        }
+        given_up
+    }
+
+    /// Queues all unconfirmed acknowledgements for a new connection.
+    pub(crate) fn reconnected(&mut self) {
+        self.unconfirmed.clear();
+        let entries = self.entries.iter();
+        let acking = entries.filter(|(_, entry)| matches!(entry.state, State::Acking { .. }));
+        self.unsent = acking.map(|(seq, _)| *seq).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn address(seq: u64, delivered: u64, timestamp: u64) -> AckAddress {
+        AckAddress::parse(&format!(
+            "$JS.ACK.S.C.{delivered}.{seq}.{seq}.{timestamp}.0"
+        ))
+        .unwrap()
+    }
+
+    fn pending(messages: u64) -> (PendingAcks, Instant) {
+        let mut pending = PendingAcks::default();
+        for seq in 1..=messages {
+            assert!(pending.insert(address(seq, 1, 7)));
+        }
+        (pending, Instant::now())
+    }
+
+    #[test]
+    fn acknowledgement_is_repeated_until_confirmed() {
+        let (mut pending, now) = pending(2);
+        pending.acknowledge(1, AckKind::Ack);
+        for round in 1..=ACK_TRIES {
+            let deadline = now + Duration::from_secs(round.into());
+            assert_eq!(pending.next_ack(deadline).map(|ack| ack.0), Some(1));
+            assert_eq!(pending.next_ack(deadline), None);
+            assert_eq!(pending.next_deadline(), Some(deadline));
+            assert_eq!(pending.expire(deadline).is_empty(), round < ACK_TRIES);
+        }
+        assert_eq!((pending.room(5), pending.confirm(2)), (4, None));
+        pending.acknowledge(2, AckKind::Term);
+        pending.next_ack(now);
+        assert_eq!(pending.confirm(2), Some(AckKind::Term));
+        assert!(pending.is_empty() && pending.next_deadline().is_none());
+    }
+
+    #[test]
+    fn acknowledgement_is_repeated_after_a_reconnect_or_redelivery() {
+        let (mut pending, now) = pending(2);
+        pending.acknowledge(1, AckKind::Ack);
+        pending.next_ack(now);
+        pending.reconnected();
+        assert_eq!(pending.next_ack(now).map(|ack| ack.0), Some(1));
+        assert_eq!(pending.next_ack(now), None);
+        assert!(!pending.insert(address(1, 2, 7)));
+        assert_eq!(pending.next_ack(now).unwrap().1, address(1, 2, 7).subject);
+    }
+
+    #[test]
+    fn messages_are_returned_once_in_stream_order() {
+        let (mut pending, _) = pending(4);
+        for seq in [3, 1, 4, 3] {
+            pending.mark_returned(seq);
+        }
+        pending.acknowledge(4, AckKind::Ack);
+        let returned = pending.take_returned();
+        assert_eq!(returned, [address(1, 1, 7), address(3, 1, 7)]);
+        assert!(!pending.has_returned());
+        assert_eq!(pending.routed(), [2]);
+    }
+
+    #[test]
+    fn recreated_stream_is_told_from_a_redelivery() {
+        let (pending, _) = pending(1);
+        assert!(!pending.conflicts_with(&address(1, 2, 7)));
+        assert!(pending.conflicts_with(&address(1, 1, 8)));
+    }
+}

@@ -1,0 +1,233 @@
+//! Decides when publishes to a stream can be pipelined without risking their order.
+//!
+//! A stream that refuses or loses one message can store the next, which would then overtake the
+//! resent one. Messages of one key are therefore pipelined only while the stream has room and
+//! answers. Otherwise each key has one message in flight.
+//!
+//! ```text
+//! Flowing ──no progress──> Pinged ──PONG──> Waiting ──timeout──> (resend) Flowing
+//!    ^                        │                │
+//!    └─── the oldest publish is answered ──────┘
+//! ```
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The shortest time between two requests for the stream's state.
+const INFO_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A number of messages and bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Room {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Room {
+    pub(crate) const NONE: Self = Self {
+        messages: 0,
+        bytes: 0,
+    };
+    pub(crate) const UNLIMITED: Self = Self {
+        messages: u64::MAX,
+        bytes: u64::MAX,
+    };
+
+    fn checked_sub(self, used: Self) -> Option<Self> {
+        Some(Self {
+            messages: self.messages.checked_sub(used.messages)?,
+            bytes: self.bytes.checked_sub(used.bytes)?,
+        })
+    }
+}
+
+/// What to do about publishes that have not been answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stall {
+    /// Send the next `PING`, to learn whether the server has read them.
+    Ping,
+    /// The server read the publishes below this token and did not answer. Resend them.
+    Resend { below: u64 },
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Progress {
+    Flowing,
+    Pinged { ping: u64, below: u64 },
+    Waiting { until: Instant, below: u64 },
+}
+
+/// The flow control of one connection to one stream.
+#[derive(Debug)]
+pub(crate) struct PublishWindow {
+    timeout: Duration,
+    /// What the stream is known to accept.
+    room: Room,
+    /// The stream's state was requested, and no publish has failed since.
+    info_requested: bool,
+    next_info_at: Instant,
+    progress: Progress,
+    /// The token of the oldest unanswered publish at the last tick.
+    oldest: Option<u64>,
+}
+
+impl PublishWindow {
+    /// Creates a window without room. The server has `timeout` to answer a publish that it has read.
+    pub(crate) const fn new(timeout: Duration, now: Instant) -> Self {
+        Self {
+            timeout,
+            room: Room::NONE,
+            info_requested: false,
+            next_info_at: now,
+            progress: Progress::Flowing,
+            oldest: None,
+        }
+    }
+
+    /// Returns whether a message of this size may follow unanswered ones of its key, and takes its
+    /// room if so.
+    pub(crate) fn pipeline(&mut self, bytes: u64) -> bool {
+        let left = self.room.checked_sub(Room { messages: 1, bytes });
+        self.room = left.unwrap_or(Room::NONE);
+        left.is_some() && matches!(self.progress, Progress::Flowing)
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.room == Room::NONE
+    }
+
+    /// Returns whether to request the stream's state now.
+    pub(crate) fn request_info(&mut self, now: Instant) -> bool {
+        if now < self.next_info_at {
+            return false;
+        }
+        (self.info_requested, self.next_info_at) = (true, now + self.timeout);
+        true
+    }
+
+    /// Records how much more the stream accepts, not counting what is `in_flight`.
+    pub(crate) fn on_info(&mut self, free: Room, in_flight: Room, now: Instant) {
+        self.next_info_at = now + INFO_INTERVAL;
+        if std::mem::take(&mut self.info_requested) {
+            // Leave half to the stream's other publishers.
+            let share = Room {
+                messages: free.messages / 2,
+                bytes: free.bytes / 2,
+            };
+            self.room = share.checked_sub(in_flight).unwrap_or(Room::NONE);
+        }
+    }
+
+    /// Records that the stream was unavailable for a message.
+    pub(crate) const fn on_unavailable(&mut self) {
+        (self.room, self.info_requested) = (Room::NONE, false);
+    }
+
+    pub(crate) fn on_pong(&mut self, pong: u64, now: Instant) {
+        if let Progress::Pinged { ping, below } = self.progress
+            && ping <= pong
+        {
+            let until = now + self.timeout;
+            self.progress = Progress::Waiting { until, below };
+        }
+    }
+
+    /// Records that the oldest publish was answered.
+    pub(crate) const fn on_progress(&mut self) {
+        (self.progress, self.oldest) = (Progress::Flowing, None);
+    }
+
+    /// Checks for a stall. Call it periodically while publishes are unanswered.
+    pub(crate) fn on_tick(
+        &mut self,
+        oldest: u64,
+        next_token: u64,
+        next_ping: u64,
+        now: Instant,
+    ) -> Option<Stall> {
+        if self.oldest.replace(oldest) != Some(oldest) {
+            self.progress = Progress::Flowing;
+            return None;
+        }
+        match self.progress {
+            Progress::Flowing => {
+                self.progress = Progress::Pinged {
+                    ping: next_ping,
+                    below: next_token,
+                };
+                Some(Stall::Ping)
+            }
+            Progress::Waiting { until, below } if until <= now => {
+                self.on_progress();
+                Some(Stall::Resend { below })
+            }
+            // A server that does not read is left to the connection's keepalive.
+            Progress::Pinged { .. } | Progress::Waiting { .. } => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn window(free: Room, in_flight: Room) -> (PublishWindow, Instant) {
+        let now = Instant::now();
+        let mut window = PublishWindow::new(TIMEOUT, now);
+        assert!(!window.pipeline(1) && window.request_info(now));
+        window.on_info(free, in_flight, now);
+        (window, now)
+    }
+
+    #[test]
+    fn pipelining_stops_before_the_stream_is_full() {
+        let free = Room {
+            messages: 8,
+            bytes: 1000,
+        };
+        let (mut by_count, _) = window(
+            free,
+            Room {
+                messages: 2,
+                bytes: 0,
+            },
+        );
+        assert_eq!(
+            [1; 3].map(|size| by_count.pipeline(size)),
+            [true, true, false]
+        );
+        let (mut by_size, _) = window(free, Room::NONE);
+        assert_eq!(
+            [400, 200, 1].map(|size| by_size.pipeline(size)),
+            [true, false, false]
+        );
+    }
+
+    #[test]
+    fn state_requested_before_a_refusal_opens_no_room() {
+        let (mut window, now) = window(Room::NONE, Room::NONE);
+        assert!(!window.request_info(now) && window.request_info(now + INFO_INTERVAL));
+        window.on_unavailable();
+        window.on_info(Room::UNLIMITED, Room::NONE, now);
+        assert!(!window.pipeline(1));
+    }
+
+    #[test]
+    fn publish_is_resent_only_after_the_server_has_read_it() {
+        let (mut window, now) = window(Room::UNLIMITED, Room::NONE);
+        assert_eq!(window.on_tick(1, 4, 9, now), None);
+        assert!(window.pipeline(1));
+        assert_eq!(window.on_tick(1, 5, 9, now), Some(Stall::Ping));
+        assert!(!window.pipeline(1));
+        let later = now + TIMEOUT * 100;
+        window.on_pong(8, now);
+        assert_eq!(window.on_tick(1, 6, 10, later), None);
+        window.on_pong(9, later);
+        assert_eq!(window.on_tick(1, 6, 10, later), None);
+        let resend = window.on_tick(1, 6, 10, later + TIMEOUT);
+        assert_eq!(resend, Some(Stall::Resend { below: 5 }));
+    }
+}

@@ -1,0 +1,205 @@
+//! Order and `max_deliver` across kills, pauses and a full stream.
+
+use std::time::Duration;
+
+use serde_json::json;
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::memory::IngressProbe;
+use weida_bridge::{Fabric, MemoryFabric, Outcome};
+use weida_nats::client::{StreamOrigin, StreamTarget, Target};
+use weida_testkit::{eventually, eventually_some};
+
+use crate::streams::{orders, server_with_orders};
+use crate::with_both;
+use crate::world::{
+    Client, PATIENCE, Server, Version, World, broker_of, client_of, consumes, envelope, keeps, next,
+};
+
+with_both! {
+    messages_of_a_killed_gateway_come_first;
+    exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill;
+    paused_route_leaves_its_messages_to_another_gateway;
+    pauses_do_not_use_up_max_deliver;
+    full_stream_keeps_the_order_while_it_is_drained;
+    redelivered_message_is_stored_once;
+}
+
+const MESSAGES: u64 = 400;
+const LONG: Option<Duration> = Some(Duration::from_secs(600));
+
+async fn filled(version: Version) -> (Server, Client) {
+    let (server, client) = server_with_orders(version).await;
+    for number in 0..MESSAGES {
+        client.keep("orders.new", &number.to_string()).await;
+    }
+    (server, client)
+}
+
+fn start(server: &Server, origin: &StreamOrigin) -> (World, IngressProbe) {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let sources = vec![consumes("in", origin.clone())];
+    (
+        World::start(broker_of(server), fabric, sources, Vec::new()),
+        probe,
+    )
+}
+
+/// Starts a gateway whose route admits nothing, and waits until it holds a full window.
+async fn start_stalled(server: &Server, origin: &StreamOrigin) -> (World, IngressProbe) {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    probe.stall();
+    let sources = vec![consumes("in", origin.clone())];
+    let world = World::start(broker_of(server), fabric, sources, Vec::new());
+    let client = client_of(server).await;
+    let is_full = || async {
+        let info = client.ask("CONSUMER.INFO.ORDERS.weida", json!({})).await;
+        (info["num_ack_pending"] == origin.in_flight).then_some(())
+    };
+    assert!(eventually_some(is_full, PATIENCE).await.is_some());
+    (world, probe)
+}
+
+async fn arrive_in_order(probe: &IngressProbe) {
+    for number in 0..MESSAGES {
+        assert_eq!(next(probe).await.payload, number.to_string());
+    }
+}
+
+async fn kill_and_resume(version: Version, origin: StreamOrigin) {
+    let (server, client) = filled(version).await;
+    start_stalled(&server, &origin).await.0.kill();
+    let (world, probe) = start(&server, &origin);
+    arrive_in_order(&probe).await;
+    client.settled("ORDERS", "weida", 0).await;
+    world.stop().await;
+    assert_eq!(probe.seen(), MESSAGES);
+}
+
+async fn messages_of_a_killed_gateway_come_first(version: Version) {
+    kill_and_resume(version, orders()).await;
+}
+
+async fn exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill(version: Version) {
+    kill_and_resume(
+        version,
+        StreamOrigin {
+            exclusive: true,
+            ack_wait: LONG,
+            ..orders()
+        },
+    )
+    .await;
+}
+
+async fn paused_route_leaves_its_messages_to_another_gateway(version: Version) {
+    let (server, _client) = filled(version).await;
+    let origin = StreamOrigin {
+        ack_wait: LONG,
+        ..orders()
+    };
+    let (paused, unused) = start_stalled(&server, &origin).await;
+    unused.pause(true);
+    assert!(eventually(|| paused.metrics.nacked.get() == 256, PATIENCE).await);
+    let (other, probe) = start(&server, &origin);
+    arrive_in_order(&probe).await;
+    assert_eq!((unused.seen(), paused.metrics.nacked.get()), (0, 256));
+    tokio::join!(paused.stop(), other.stop());
+}
+
+async fn pauses_do_not_use_up_max_deliver(version: Version) {
+    let (server, client) = filled(version).await;
+    let origin = StreamOrigin {
+        max_deliver: Some(5),
+        ..orders()
+    };
+    let (world, probe) = start_stalled(&server, &origin).await;
+    probe.pause(true);
+    assert!(eventually(|| world.metrics.nacked.get() == 256, PATIENCE).await);
+    probe.pause(false);
+    assert!(eventually(|| world.metrics.redelivered.get() == 256, PATIENCE).await);
+    probe.pause(true);
+    // Longer than ack_wait.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    probe.pause(false);
+    probe.resume();
+    arrive_in_order(&probe).await;
+    client.settled("ORDERS", "weida", 0).await;
+    assert_eq!(
+        (world.metrics.nacked.get(), world.metrics.redelivered.get()),
+        (256, 256)
+    );
+    world.stop().await;
+}
+
+fn into(stream: &str) -> Target {
+    Target::Stream(StreamTarget {
+        stream: Some(stream.into()),
+        ..StreamTarget::default()
+    })
+}
+
+async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
+    let server = Server::start(version).await;
+    let config = json!({
+        "name": "ORDERS", "subjects": ["orders.>"], "retention": "workqueue", "discard": "new",
+        "max_msgs": 40,
+    });
+    client_of(&server)
+        .await
+        .api("STREAM.CREATE.ORDERS", config)
+        .await;
+    let fabric = MemoryFabric::new();
+    let backoff = (Duration::from_millis(1), Duration::from_millis(20));
+    fabric.add_route(
+        "out",
+        RouteSettings {
+            backoff,
+            ..RouteSettings::default()
+        },
+    );
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for number in 0..MESSAGES {
+        source.push(None, envelope("orders.new", number.to_string()));
+    }
+    source.acks(&mut Vec::new()).await;
+    let sinks = vec![keeps("out", into("ORDERS"))];
+    let writer = World::start(broker_of(&server), fabric, Vec::new(), sinks);
+    assert!(eventually(|| writer.metrics.published.get() == 40, PATIENCE).await);
+    let (reader, probe) = start(&server, &orders());
+    arrive_in_order(&probe).await;
+    tokio::join!(writer.stop(), reader.stop());
+}
+
+/// The first gateway stores the messages and is killed before it acknowledges them.
+async fn redelivered_message_is_stored_once(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    client.stream("OUT", &["out"]).await;
+    client.keep("orders.new", "once").await;
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let mut sink = keeps("out", into("OUT"));
+    sink.route.topic = weida_bridge::Template::parse("out", &weida_nats::NATS).unwrap();
+    let writer = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
+    for _ in 0..2 {
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        probe.hold();
+        let sources = vec![consumes(
+            "in",
+            StreamOrigin {
+                exclusive: true,
+                ..orders()
+            },
+        )];
+        let reader = World::start(broker_of(&server), fabric, sources, Vec::new());
+        assert_eq!(out.push(next(&probe).await).await, Outcome::Accepted);
+        reader.kill();
+    }
+    assert_eq!(
+        (client.kept("OUT").await, writer.metrics.duplicates.get()),
+        (1, 1)
+    );
+    writer.stop().await;
+}

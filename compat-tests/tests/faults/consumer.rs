@@ -1,0 +1,216 @@
+//! Clients that receive flows. They record each message before they acknowledge it.
+
+use std::net::SocketAddr;
+
+use fe2o3_amqp::types::messaging::Data;
+use fe2o3_amqp::{Receiver, Session};
+use futures_util::StreamExt;
+use lapin::options::BasicConsumeOptions;
+use lapin::types::FieldTable;
+use rumqttc::v5::mqttbytes::QoS;
+use rumqttc::v5::mqttbytes::v5::PublishProperties;
+use rumqttc::v5::{AsyncClient, Event, Incoming, MqttOptions};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use weida::{IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
+use weida_zmq::{Security, SocketOptions, SubSocket};
+
+use crate::flow::Flows;
+use crate::producer::{amqp10_connection, weida_client};
+use crate::{ClientResult, rabbit};
+
+#[derive(Debug, Clone)]
+pub(crate) enum Consumer {
+    /// An MQTT 5 client with a clean session and one filter. It answers requests with their payload.
+    Mqtt(SocketAddr, &'static str),
+    /// An MQTT 5 client with a persistent session and one filter.
+    MqttSession(SocketAddr, &'static str),
+    /// A NATS client that reads a stream from its start.
+    Stream(SocketAddr, &'static str),
+    /// An AMQP 0-9-1 client that reads a queue.
+    Queue(SocketAddr, &'static str),
+    /// An AMQP 1.0 client that receives from an address.
+    Link(SocketAddr, String),
+    /// A weida peer that binds a path and reports every level that the sender requests.
+    Pull(SocketAddr, ServerTls, &'static str),
+    /// A weida peer that subscribes at a URL.
+    Subscribe(String),
+    /// A ZeroMQ SUB socket that connects and subscribes to a prefix.
+    Zmq(SocketAddr, Security, &'static str),
+}
+
+impl Consumer {
+    /// See [`Producer::connects_over_quic`](crate::producer::Producer::connects_over_quic).
+    pub(crate) const fn connects_over_quic(&self) -> bool {
+        matches!(self, Self::Subscribe(_))
+    }
+
+    /// Connects and receives until the connection fails or `leave` is cancelled.
+    pub(crate) async fn run(&self, flows: &Flows, leave: &CancellationToken) -> ClientResult {
+        let receive = async {
+            match self {
+                Self::Mqtt(broker, filter) => mqtt(*broker, filter, false, flows).await,
+                Self::MqttSession(broker, filter) => mqtt(*broker, filter, true, flows).await,
+                Self::Stream(server, name) => stream(*server, name, flows).await,
+                Self::Queue(broker, name) => queue(*broker, name, flows).await,
+                Self::Link(listener, address) => link(*listener, address, flows).await,
+                Self::Pull(address, tls, path) => pull(*address, tls, path, flows, leave).await,
+                Self::Subscribe(url) => subscribe(url, flows).await,
+                Self::Zmq(address, security, prefix) => {
+                    zmq(*address, security, prefix, flows).await
+                }
+            }
+        };
+        let receive = Box::pin(receive);
+        match self {
+            // It closes its connections itself. The others end theirs by being dropped.
+            Self::Pull(..) => receive.await,
+            _ => leave.run_until_cancelled(receive).await.unwrap_or(Ok(())),
+        }
+    }
+}
+
+async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows) -> ClientResult {
+    let id = format!("reader-{}", filter.replace(['/', '#'], ""));
+    let mut options = MqttOptions::new(id, broker.ip().to_string(), broker.port());
+    options.set_manual_acks(true).set_clean_start(!persistent);
+    options.set_session_expiry_interval(persistent.then_some(3600));
+    let (client, mut events) = AsyncClient::new(options, usize::from(u16::MAX));
+    loop {
+        match events.poll().await? {
+            Event::Incoming(Incoming::ConnAck(ack)) if !ack.session_present => {
+                client.try_subscribe(filter, QoS::AtLeastOnce)?;
+            }
+            Event::Incoming(Incoming::Publish(publish)) => {
+                let request = publish.properties.clone().unwrap_or_default();
+                if let Some(topic) = request.response_topic {
+                    let properties = PublishProperties {
+                        correlation_data: request.correlation_data,
+                        ..PublishProperties::default()
+                    };
+                    let (qos, payload) = (QoS::AtMostOnce, publish.payload.clone());
+                    client.try_publish_with_properties(topic, qos, false, payload, properties)?;
+                } else {
+                    flows.arrived(&publish.payload);
+                }
+                client.try_ack(&publish)?;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Sends a request to the JetStream API.
+pub(crate) async fn jetstream(client: &async_nats::Client, api: &str, body: Value) -> ClientResult {
+    let reply = client.request(format!("$JS.API.{api}"), body.to_string().into());
+    let reply: Value = serde_json::from_slice(&reply.await?.payload)?;
+    match reply.get("error") {
+        Some(error) => Err(format!("{api}: {error}").into()),
+        None => Ok(()),
+    }
+}
+
+async fn stream(server: SocketAddr, name: &str, flows: &Flows) -> ClientResult {
+    let client = async_nats::connect(server.to_string()).await?;
+    let inbox = client.new_inbox();
+    let mut messages = client.subscribe(inbox.clone()).await?;
+    let config = json!({ "deliver_subject": inbox, "ack_policy": "none", "deliver_policy": "all" });
+    let request = json!({ "stream_name": name, "config": config });
+    jetstream(&client, &format!("CONSUMER.CREATE.{name}"), request).await?;
+    while let Some(message) = messages.next().await {
+        flows.arrived(&message.payload);
+    }
+    Ok(())
+}
+
+async fn queue(broker: SocketAddr, name: &str, flows: &Flows) -> ClientResult {
+    let client = rabbit::Client::connect(broker.port()).await;
+    let options = BasicConsumeOptions {
+        no_ack: true,
+        ..BasicConsumeOptions::default()
+    };
+    let arguments = FieldTable::default();
+    let consumer = client
+        .channel
+        .basic_consume(name.into(), "".into(), options, arguments);
+    let mut deliveries = consumer.await?;
+    while let Some(delivery) = deliveries.next().await {
+        flows.arrived(&delivery?.data);
+    }
+    Ok(())
+}
+
+async fn link(listener: SocketAddr, address: &str, flows: &Flows) -> ClientResult {
+    let mut connection = amqp10_connection(listener, false).await?;
+    let mut session = Session::begin(&mut connection).await?;
+    let mut receiver = Box::pin(Receiver::attach(&mut session, "receiver", address)).await?;
+    loop {
+        let delivery = receiver.recv::<Data>().await?;
+        flows.arrived(&delivery.body().0);
+        receiver.accept(&delivery).await?;
+    }
+}
+
+async fn pull(
+    address: SocketAddr,
+    tls: &ServerTls,
+    path: &str,
+    flows: &Flows,
+    leave: &CancellationToken,
+) -> ClientResult {
+    let runtime = Runtime::new(RuntimeConfig::default())?;
+    let listener = runtime.listener();
+    let puller = listener.puller(path)?;
+    let _binding = listener.bind_quic(address, tls.clone()).await?;
+    let receive = async {
+        // Concurrently, because the transfer of a killed gateway stays open until the idle timeout.
+        let mut transfers = JoinSet::new();
+        while let Ok(transfer) = puller.recv().await {
+            transfers.spawn(report_arrival(transfer, flows.clone()));
+            while transfers.try_join_next().is_some() {}
+        }
+    };
+    leave.run_until_cancelled(receive).await;
+    runtime.shutdown().await;
+    Ok(())
+}
+
+async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> ClientResult {
+    let reporter = transfer.reporter();
+    let payload = transfer.collect(1024).await?;
+    flows.arrived(&payload);
+    if let Some(mut reporter) = reporter {
+        for level in reporter.levels().to_vec() {
+            reporter.report(level, payload.len() as u64).await?;
+        }
+        reporter.finish().await?;
+    }
+    Ok(())
+}
+
+async fn subscribe(url: &str, flows: &Flows) -> ClientResult {
+    let (runtime, tls) = weida_client()?;
+    let subscriber = runtime.subscriber(tls);
+    subscriber.subscribe("#").await?;
+    subscriber.connect(url).await?;
+    loop {
+        flows.arrived(&subscriber.recv().await?.collect(1024).await?);
+    }
+}
+
+async fn zmq(
+    address: SocketAddr,
+    security: &Security,
+    prefix: &'static str,
+    flows: &Flows,
+) -> ClientResult {
+    let mut options = SocketOptions::default();
+    options.security = security.clone();
+    let socket = SubSocket::with_options(&weida_zmq::Context::new(), options)?;
+    socket.subscribe(prefix)?;
+    socket.connect(&format!("tcp://{address}"))?;
+    loop {
+        flows.arrived(socket.recv().await?.frames().last().unwrap());
+    }
+}

@@ -1,0 +1,279 @@
+//! Every recipe of `docs/cookbook.md` that has a route, with only its addresses and TLS changed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use serde_json::json;
+use weida::ServerTls;
+use weida_testkit::{NatsServer, NatsVersion, bin};
+use weida_zmq::{Security, curve_keypair, z85};
+
+use crate::consumer::{Consumer, jetstream};
+use crate::deployment::Deployment;
+use crate::driver;
+use crate::flow::Flow;
+use crate::flow::Guarantee::{AtLeastOnce, AtMostOnce};
+use crate::gateway::{Gateway, free_address};
+use crate::producer::{LOGIN, Producer};
+use crate::rabbit::Rabbit;
+use crate::world::{finish, report};
+
+/// The brokers that all recipes share.
+#[derive(Clone, Copy)]
+struct Servers {
+    nats: SocketAddr,
+    rabbit: SocketAddr,
+}
+
+/// A recipe that is ready to run.
+struct Recipe {
+    deployment: Deployment,
+    /// The address of each listener and broker, by its name in the recipe.
+    addresses: BTreeMap<String, SocketAddr>,
+    /// Where the plain weida peer binds, and its key.
+    peer: Option<(SocketAddr, ServerTls)>,
+}
+
+impl Recipe {
+    /// Sets up one gateway for each configuration. The first one may connect to the second.
+    async fn new(configs: &[&str], servers: Servers) -> Self {
+        let mut recipe = Self {
+            deployment: Deployment::new(),
+            addresses: BTreeMap::new(),
+            peer: None,
+        };
+        for name in &["gateway", "hub"][..configs.len()] {
+            let gateway = Gateway::new(recipe.deployment.folder.path(), name);
+            gateway.write_file("rabbitmq.password", "guest");
+            gateway.write_file("nats.password", "unused");
+            recipe.deployment.gateways.push(gateway);
+        }
+        for (index, config) in configs.iter().enumerate().rev() {
+            let config = recipe.localize(config, servers).await;
+            recipe.deployment.gateways[index].configure(&config);
+        }
+        recipe
+    }
+
+    /// Replaces the addresses, keys and logins of a configuration with those of the test.
+    async fn localize(&mut self, config: &str, servers: Servers) -> String {
+        let (mut name, mut protocol, mut lines) = ("", "", Vec::new());
+        for line in config.lines() {
+            let key = line.split(' ').next().unwrap();
+            let value = line.split('"').nth(1).unwrap_or_default();
+            lines.push(match key {
+                "name" | "protocol" => {
+                    *(if key == "name" {
+                        &mut name
+                    } else {
+                        &mut protocol
+                    }) = value;
+                    line.to_owned()
+                }
+                "tls" => continue,
+                "username" if protocol == "amqp091" => "username = 'guest'".to_owned(),
+                "bind" => {
+                    let address = free_address();
+                    self.addresses.insert(name.to_owned(), address);
+                    let scheme = if protocol == "zmq" { "tcp://" } else { "" };
+                    format!("bind = '{scheme}{address}'")
+                }
+                "url" => {
+                    let (scheme, address) = match protocol {
+                        "mqtt" => ("mqtt", self.deployment.mosquitto().await),
+                        "nats" => ("nats", servers.nats),
+                        "amqp091" => ("amqp", servers.rabbit),
+                        "zmq" => ("tcp", free_address()),
+                        _ => panic!("no broker for {protocol}"),
+                    };
+                    self.addresses.insert(name.to_owned(), address);
+                    let link = self.deployment.tcp_link(name, address).await;
+                    format!("url = '{scheme}://{link}'")
+                }
+                "who" if value.starts_with("peer:sha256:") => {
+                    format!("who = ['peer:{}']", self.deployment.gateways[0].fingerprint)
+                }
+                "from" | "to" if value.starts_with("weida://") => {
+                    let (_, path) = value.rsplit_once('/').unwrap();
+                    line.replace(value, &format!("{}/{path}", self.remote_url().await))
+                }
+                _ => line.to_owned(),
+            });
+        }
+        lines.join("\n")
+    }
+
+    /// Returns the URL of the second gateway, or else that of a plain weida peer.
+    async fn remote_url(&mut self) -> String {
+        if let Some(hub) = self.deployment.gateways.get(1) {
+            let (key, address) = (hub.fingerprint.clone(), self.addresses["weida"]);
+            return self.deployment.weida_link("hub", &key, address).await;
+        }
+        let (url, address, tls) = self.deployment.weida_peer("peer").await;
+        self.peer = Some((address, tls));
+        url
+    }
+
+    /// Starts the producers and consumers that the recipe's text describes.
+    async fn add_clients(self, number: u32) -> Deployment {
+        let Self {
+            mut deployment,
+            addresses,
+            peer,
+        } = self;
+        let gateway = &deployment.gateways[0];
+        let at = |name: &str| addresses[name];
+        let url = |path: &str| format!("weida://{}@{}{path}", gateway.fingerprint, at("weida"));
+        let reading = |broker: &str| Producer::Mqtt(at(broker), "plant/7/temp".to_owned());
+        let flow = |guarantee| Flow::new("flow", guarantee);
+        let (flow, producer, consumer) = match number {
+            1 => (
+                flow(AtMostOnce).unordered(),
+                reading("mosquitto"),
+                Consumer::Subscribe(url("/readings")),
+            ),
+            2 => (
+                flow(AtLeastOnce),
+                reading("mosquitto"),
+                Consumer::Queue(at("rabbitmq"), "plant"),
+            ),
+            3 => (
+                flow(AtLeastOnce),
+                Producer::Push(url("/commands")),
+                Consumer::Mqtt(at("devices"), "cmd/#"),
+            ),
+            4 => {
+                let ((server_secret, server), (secret, key)) = (curve_keypair(), curve_keypair());
+                gateway.write_file("curve.key", &z85::encode(server_secret.as_bytes()).unwrap());
+                gateway.write_file("curve.allowed", &z85::encode(&key.0).unwrap());
+                let (address, tls) = peer.unwrap();
+                let security = Security::CurveClient { secret, server };
+                (
+                    flow(AtMostOnce).unordered(),
+                    Producer::Publish(address, tls, "/prices", "prices.public.gold"),
+                    Consumer::Zmq(at("feed"), security, "prices.public."),
+                )
+            }
+            5 => (
+                flow(AtLeastOnce),
+                reading("site"),
+                Consumer::Mqtt(at("centre"), "site-7/#"),
+            ),
+            6 => (
+                flow(AtMostOnce),
+                Producer::Request(url("/devices")),
+                Consumer::Mqtt(at("devices"), "ask/#"),
+            ),
+            8 => (
+                flow(AtLeastOnce),
+                Producer::Mqtt(at("shop"), "orders/1".to_owned()),
+                Consumer::Mqtt(at("warehouse"), "orders/#"),
+            ),
+            9 => {
+                let (address, tls) = peer.unwrap();
+                (
+                    flow(AtLeastOnce).unordered(),
+                    reading("plant"),
+                    Consumer::Pull(address, tls, "/in"),
+                )
+            }
+            11 => (
+                flow(AtLeastOnce),
+                Producer::Stream(at("nats"), "cmd.7.open".to_owned()),
+                Consumer::Mqtt(at("devices"), "cmd/#"),
+            ),
+            12 => {
+                let (address, tls) = peer.unwrap();
+                let producer = Producer::Queue(at("rabbitmq"), "orders".to_owned());
+                (
+                    flow(AtLeastOnce).unordered(),
+                    producer,
+                    Consumer::Pull(address, tls, "/orders"),
+                )
+            }
+            13 => {
+                let (file, (user, password)) = (gateway.folder.join("passwd"), LOGIN);
+                let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
+                let program = bin("weida-gateway").unwrap();
+                let (code, _, stderr) = finish(program, &arguments, password.as_bytes()).await;
+                assert_eq!(code, Some(0), "{stderr}");
+                let producer = Producer::Link(at("amqp"), "/uploads".to_owned(), true);
+                (
+                    flow(AtLeastOnce),
+                    producer,
+                    Consumer::Stream(at("nats"), "UPLOADS"),
+                )
+            }
+            14 => {
+                deployment.produce(
+                    Flow::new("script", AtMostOnce),
+                    Producer::Zmq(at("script"), "script.temp"),
+                );
+                deployment.observe("broker", Consumer::Mqtt(at("mosquitto"), "script/#"));
+                (
+                    flow(AtMostOnce),
+                    reading("mosquitto"),
+                    Consumer::Zmq(at("feed"), Security::Null, ""),
+                )
+            }
+            _ => panic!("recipe {number} needs a producer and a consumer in this test"),
+        };
+        deployment.produce(flow, producer);
+        match number {
+            2 | 5 | 8 | 13 => deployment.observe("broker", consumer),
+            _ => deployment.consume("consumer", consumer),
+        }
+        deployment
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_recipe_keeps_its_guarantees_under_faults() {
+    let (nats, rabbit) = tokio::join!(NatsServer::start(NatsVersion::Current), Rabbit::start());
+    let servers = Servers {
+        nats: ([127, 0, 0, 1], nats.port).into(),
+        rabbit: ([127, 0, 0, 1], rabbit.port).into(),
+    };
+    let nats_client = async_nats::connect(nats.url()).await.unwrap();
+    let stream = json!({ "name": "UPLOADS", "subjects": ["uploads.>"] });
+    jetstream(&nats_client, "STREAM.CREATE.UPLOADS", stream)
+        .await
+        .unwrap();
+    let rabbit_client = rabbit.client().await;
+    for queue in ["plant", "orders"] {
+        rabbit_client.queue(queue).await;
+    }
+
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (seed, only) = (driver::seed(), std::env::var("WEIDA_RECIPE").ok());
+    let mut runs = Vec::new();
+    for section in page
+        .split("\n## ")
+        .filter(|text| text.contains("[[route]]"))
+    {
+        let (number, _) = section.split_once('.').unwrap();
+        if only.as_ref().is_some_and(|only| only != number) {
+            continue;
+        }
+        let blocks = section.split("```toml\n").skip(1);
+        let configs: Vec<_> = blocks
+            .map(|rest| rest.split_once("```").unwrap().0)
+            .collect();
+        let recipe = Recipe::new(&configs, servers).await;
+        let deployment = recipe.add_clients(number.parse().unwrap()).await;
+        runs.push(async move { (number, driver::run(deployment, None, seed, 1).await) });
+    }
+    assert!(!runs.is_empty(), "no recipe was found");
+    let mut failures = Vec::new();
+    for (number, result) in join_all(runs).await {
+        match result {
+            Ok(summary) => report(&format!("faults over recipe {number}"), &summary),
+            Err(failure) => failures.push(format!("{failure} WEIDA_RECIPE={number}")),
+        }
+    }
+    // The brokers would print their logs if they were dropped by the panic.
+    drop((nats, rabbit));
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}

@@ -1,0 +1,195 @@
+//! The gateways, network links and clients that faults are injected into.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use weida::{Identity, ServerTls};
+use weida_testkit::{TcpRelay, UdpRelay};
+
+use crate::consumer::Consumer;
+use crate::flow::{Flow, Flows};
+use crate::gateway::{Gateway, free_address};
+use crate::mosquitto::{self, Mosquitto};
+use crate::producer::Producer;
+
+/// The one-way delay of a link. It keeps messages in flight long enough for faults to hit them.
+const LATENCY: Duration = Duration::from_millis(10);
+/// The time that a client waits before it reconnects.
+const RECONNECT: Duration = Duration::from_millis(200);
+
+/// A relay on a connection that a gateway opens.
+pub(crate) enum Link {
+    Tcp(TcpRelay),
+    Udp(UdpRelay),
+}
+
+impl Link {
+    /// Holds all traffic back, or forwards it again.
+    pub(crate) fn set_stalled(&self, stalled: bool) {
+        match self {
+            Self::Tcp(relay) => relay.faults(|faults| faults.frozen = [stalled; 2]),
+            Self::Udp(relay) => relay.faults(|faults| faults.frozen = [stalled; 2]),
+        }
+    }
+
+    /// Discards all traffic without telling either side, or forwards it again.
+    pub(crate) fn set_silent(&self, silent: bool) {
+        match self {
+            Self::Tcp(relay) => {
+                // A TCP connection cannot continue after bytes were discarded.
+                if !silent {
+                    relay.cut();
+                }
+                relay.faults(|faults| faults.swallowed = [silent; 2]);
+            }
+            Self::Udp(relay) => relay.faults(|faults| faults.silent = [silent; 2]),
+        }
+    }
+
+    /// Resets all TCP connections, or changes the UDP source port as a NAT does.
+    pub(crate) fn cut(&self) {
+        match self {
+            Self::Tcp(relay) => relay.cut(),
+            Self::Udp(relay) => relay.rebind(),
+        }
+    }
+}
+
+pub(crate) struct Deployment {
+    pub(crate) flows: Flows,
+    pub(crate) gateways: Vec<Gateway>,
+    pub(crate) links: BTreeMap<String, Link>,
+    /// Whether each consumer that can be sent away is present.
+    pub(crate) presence: BTreeMap<String, watch::Sender<bool>>,
+    /// Changes whenever a gateway has restarted.
+    pub(crate) restarts: watch::Sender<()>,
+    clients: JoinSet<()>,
+    brokers: Vec<Mosquitto>,
+    pub(crate) folder: TempDir,
+}
+
+impl Deployment {
+    pub(crate) fn new() -> Self {
+        Self {
+            flows: Flows::default(),
+            gateways: Vec::new(),
+            links: BTreeMap::new(),
+            presence: BTreeMap::new(),
+            restarts: watch::Sender::new(()),
+            clients: JoinSet::new(),
+            brokers: Vec::new(),
+            folder: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    /// Starts a Mosquitto without a queue limit, as the cookbook asks for.
+    pub(crate) async fn mosquitto(&mut self) -> SocketAddr {
+        let broker = mosquitto::start("set_tcp_nodelay true").await;
+        let address = broker.address;
+        self.brokers.push(broker);
+        address
+    }
+
+    /// Returns an address that leads to `upstream` through a new link.
+    pub(crate) async fn tcp_link(&mut self, name: &str, upstream: SocketAddr) -> SocketAddr {
+        let relay = TcpRelay::start(upstream, 0).await.unwrap();
+        relay.faults(|faults| faults.delay = LATENCY);
+        let address = relay.addr();
+        self.links.insert(name.to_owned(), Link::Tcp(relay));
+        address
+    }
+
+    /// Returns a weida URL without a path that leads to `upstream` through a new link.
+    pub(crate) async fn weida_link(
+        &mut self,
+        name: &str,
+        key: &str,
+        upstream: SocketAddr,
+    ) -> String {
+        let relay = UdpRelay::start(upstream, 0).await.unwrap();
+        relay.faults(|faults| faults.delay = LATENCY);
+        let url = format!("weida://{key}@{}", relay.addr());
+        self.links.insert(name.to_owned(), Link::Udp(relay));
+        url
+    }
+
+    /// Returns the URL of a plain weida peer, and the address and key that the peer has to use.
+    pub(crate) async fn weida_peer(&mut self, name: &str) -> (String, SocketAddr, ServerTls) {
+        let (identity, address) = (Identity::generate().unwrap(), free_address());
+        let key = identity.fingerprint().unwrap().to_string();
+        let url = self.weida_link(name, &key, address).await;
+        (url, address, ServerTls::new(identity))
+    }
+
+    /// Keeps `producer` sending `flow`.
+    pub(crate) fn produce(&mut self, flow: Flow, producer: Producer) {
+        let (flow, flows) = (Arc::new(flow), self.flows.clone());
+        flows.insert(Arc::clone(&flow));
+        let mut restarts = self.restarts.subscribe();
+        self.clients.spawn(async move {
+            loop {
+                restarts.mark_unchanged();
+                tokio::select! {
+                    result = Box::pin(producer.run(&flow, &flows)) => {
+                        flow.record().producer_error = result.err().map(|error| error.to_string());
+                    }
+                    _ = restarts.changed(), if producer.connects_over_quic() => {}
+                }
+                sleep(RECONNECT).await;
+            }
+        });
+    }
+
+    /// Keeps a consumer at a broker running. It never leaves.
+    pub(crate) fn observe(&mut self, name: &str, consumer: Consumer) {
+        let flows = self.flows.at(name);
+        self.clients.spawn(async move {
+            let result = consumer.run(&flows, &CancellationToken::new()).await;
+            panic!("{consumer:?} ended: {result:?}");
+        });
+    }
+
+    /// Keeps a consumer of a gateway running while the consumers called `name` are present.
+    pub(crate) fn consume(&mut self, name: &str, consumer: Consumer) {
+        let presence = self.presence.entry(name.to_owned());
+        let mut present = presence
+            .or_insert_with(|| watch::Sender::new(true))
+            .subscribe();
+        let (flows, mut restarts) = (self.flows.at(name), self.restarts.subscribe());
+        self.clients.spawn(async move {
+            while present.wait_for(|present| *present).await.is_ok() {
+                restarts.mark_unchanged();
+                let leave = CancellationToken::new();
+                let watch = async {
+                    tokio::select! {
+                        _ = present.changed() => {}
+                        _ = restarts.changed(), if consumer.connects_over_quic() => {}
+                    }
+                    leave.cancel();
+                    std::future::pending().await
+                };
+                // Errors are expected: the gateway is often down.
+                tokio::select! {
+                    _ = consumer.run(&flows, &leave) => {}
+                    () = watch => {}
+                }
+                sleep(RECONNECT).await;
+            }
+        });
+    }
+
+    /// Returns an error if a client has panicked.
+    pub(crate) fn check_clients(&mut self) -> Result<(), String> {
+        match self.clients.try_join_next() {
+            Some(ended) => Err(format!("a client ended: {ended:?}")),
+            None => Ok(()),
+        }
+    }
+}

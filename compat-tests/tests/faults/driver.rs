@@ -1,0 +1,396 @@
+//! Injects a seeded sequence of faults into a deployment and checks the invariants.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use weida_testkit::{Signal, eventually};
+
+use crate::deployment::{Deployment, Link};
+use crate::flow::{Flow, parse, summarize};
+use crate::pairs::RouteTable;
+use crate::world::is_long;
+
+/// The time that flows have to recover. It covers the default reconnect and idle timeouts.
+const RECOVERY: Duration = Duration::from_secs(90);
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    /// Pauses routes and resumes them.
+    Pause,
+    /// Holds the traffic of some links back briefly.
+    Stall,
+    /// Suspends a gateway process briefly.
+    Freeze,
+    /// Reloads an unchanged configuration.
+    Reload,
+    /// Reloads after editing the routes.
+    Edit,
+    /// Ends a gateway with this signal, edits its routes and starts it again.
+    Restart(Signal),
+    /// Resets the connections of some links.
+    Cut,
+    /// Discards the traffic of some links for a while.
+    Silence,
+    /// Disconnects some consumers for a while.
+    Absence,
+}
+
+/// Faults that end no connection, so they must cause no duplicates.
+const GENTLE: &[Fault] = &[Fault::Pause, Fault::Stall, Fault::Freeze, Fault::Reload];
+
+const HARSH: &[Fault] = &[
+    Fault::Pause,
+    Fault::Edit,
+    Fault::Restart(Signal::Kill),
+    Fault::Restart(Signal::Kill),
+    Fault::Restart(Signal::Term),
+    Fault::Cut,
+    Fault::Cut,
+    Fault::Silence,
+    Fault::Absence,
+];
+
+/// Returns `WEIDA_SEED`. Without it the short tier uses a fixed seed and the long tier a new one.
+pub(crate) fn seed() -> u64 {
+    match std::env::var("WEIDA_SEED") {
+        Ok(seed) => seed.parse().expect("WEIDA_SEED is a number"),
+        Err(_) if is_long() => rand::random(),
+        Err(_) => 1,
+    }
+}
+
+/// Runs all faults `rounds` times, or ten times as often in the long tier. `routes` are those of
+/// the first gateway, if they may be edited. Returns a summary, or a report of the failure.
+pub(crate) async fn run(
+    deployment: Deployment,
+    routes: Option<RouteTable>,
+    seed: u64,
+    rounds: usize,
+) -> Result<String, String> {
+    let mut driver = Driver {
+        deployment,
+        routes,
+        rng: StdRng::seed_from_u64(seed),
+        history: Vec::new(),
+        started: Instant::now(),
+        lost_connections: false,
+    };
+    let result = driver
+        .run(if is_long() { rounds * 10 } else { rounds })
+        .await;
+    let flows = driver.deployment.flows.all();
+    let Err(error) = result else {
+        let messages: u64 = flows.iter().map(|flow| flow.record().acknowledged).sum();
+        let (faults, flows) = (driver.history.len(), flows.len());
+        return Ok(format!(
+            "seed {seed}: {faults} faults, {messages} messages in {flows} flows"
+        ));
+    };
+    for gateway in &mut driver.deployment.gateways {
+        if let Ok(status) = gateway.api("GET", "status").await {
+            gateway.write_file("status.json", &format!("{status:#}"));
+        }
+        gateway.save_log();
+    }
+    let folder = &mut driver.deployment.folder;
+    folder.disable_cleanup(true);
+    let mut arrivals = String::new();
+    for flow in flows {
+        arrivals += &format!("{} {:?}\n", flow.name, flow.record().arrivals);
+    }
+    std::fs::write(folder.path().join("arrivals.txt"), arrivals).unwrap();
+    Err(format!(
+        "{error}\nfaults:\n{}\nlogs: {}\nreplay with WEIDA_SEED={seed}",
+        driver.history.join("\n"),
+        folder.path().display(),
+    ))
+}
+
+struct Driver {
+    deployment: Deployment,
+    routes: Option<RouteTable>,
+    rng: StdRng,
+    history: Vec<String>,
+    started: Instant,
+    lost_connections: bool,
+}
+
+impl Driver {
+    async fn run(&mut self, rounds: usize) -> Result<(), String> {
+        for gateway in self.deployment.gateways.iter_mut().rev() {
+            gateway.start().await?;
+        }
+        self.deployment.restarts.send_replace(());
+        self.expect_progress(&[]).await?;
+        for flow in self.deployment.flows.all() {
+            let mut record = flow.record();
+            record.first_checked = record.acknowledged;
+        }
+        self.inject_all(GENTLE.repeat(rounds.div_ceil(2))).await?;
+        self.verify().await?;
+        self.lost_connections = true;
+        self.inject_all(HARSH.repeat(rounds)).await?;
+        if let Some(routes) = &mut self.routes {
+            routes.restore_removed();
+            self.deployment.gateways[0].configure(&routes.config());
+            self.deployment.gateways[0].api("POST", "reload").await?;
+        }
+        self.verify().await?;
+        for gateway in &mut self.deployment.gateways {
+            gateway.stop(Signal::Term).await?;
+        }
+        Ok(())
+    }
+
+    async fn inject_all(&mut self, mut faults: Vec<Fault>) -> Result<(), String> {
+        faults.shuffle(&mut self.rng);
+        for fault in faults {
+            sleep(self.millis(100..1000)).await;
+            self.inject(fault).await?;
+            self.deployment.check_clients()?;
+        }
+        Ok(())
+    }
+
+    async fn inject(&mut self, fault: Fault) -> Result<(), String> {
+        // The first gateway has the routes under test, so it gets most faults.
+        let last = self.deployment.gateways.len() - 1;
+        let index = if self.rng.random_ratio(1, 4) { last } else { 0 };
+        let name = self.deployment.gateways[index].name.clone();
+        let links = self.choose(self.deployment.links.keys().cloned().collect(), 0.4);
+        let consumers = self.choose(self.deployment.presence.keys().cloned().collect(), 0.5);
+        let moment = self.millis(300..1500);
+        // Some outages of the long tier outlast every default timer.
+        let outage = match is_long() && self.lost_connections && self.rng.random_ratio(1, 8) {
+            true => self.millis(70_000..150_000),
+            false => moment,
+        };
+        match fault {
+            Fault::Pause => {
+                let routes = self.deployment.gateways[index].list("routes?").await?;
+                let name = |route: &Value| route["name"].as_str().unwrap().to_owned();
+                let routes = self.choose(routes.iter().map(name).collect(), 0.2);
+                self.note(fault, &routes.join(" "));
+                let gateway = &self.deployment.gateways[index];
+                for route in &routes {
+                    gateway
+                        .api("POST", &format!("routes/{route}:pause"))
+                        .await?;
+                }
+                self.outage(&routes, outage).await?;
+                for route in &routes {
+                    gateway
+                        .api("POST", &format!("routes/{route}:resume"))
+                        .await?;
+                }
+            }
+            Fault::Stall => {
+                self.note(fault, &links.join(" "));
+                self.each_link(&links, |link| link.set_stalled(true));
+                sleep(moment).await;
+                self.each_link(&links, |link| link.set_stalled(false));
+            }
+            Fault::Freeze => {
+                self.note(fault, &name);
+                self.deployment.gateways[index].signal(Signal::Stop)?;
+                sleep(moment).await;
+                self.deployment.gateways[index].signal(Signal::Cont)?;
+            }
+            Fault::Reload => {
+                self.note(fault, &name);
+                self.deployment.gateways[index]
+                    .api("POST", "reload")
+                    .await?;
+            }
+            Fault::Edit => {
+                let edits = self.edit_routes();
+                self.note(fault, &edits);
+                self.deployment.gateways[0].api("POST", "reload").await?;
+            }
+            Fault::Restart(signal) => {
+                let edits = if index == 0 {
+                    self.edit_routes()
+                } else {
+                    String::new()
+                };
+                self.note(fault, &format!("{name} {edits}"));
+                self.deployment.gateways[index].stop(signal).await?;
+                sleep(moment).await;
+                self.deployment.gateways[index].start().await?;
+                if index == 0 {
+                    self.deployment.restarts.send_replace(());
+                }
+            }
+            Fault::Cut => {
+                self.note(fault, &links.join(" "));
+                self.each_link(&links, Link::cut);
+            }
+            Fault::Silence => {
+                self.note(fault, &links.join(" "));
+                self.each_link(&links, |link| link.set_silent(true));
+                self.outage(&links, outage).await?;
+                self.each_link(&links, |link| link.set_silent(false));
+            }
+            Fault::Absence => {
+                self.note(fault, &consumers.join(" "));
+                self.set_present(&consumers, false);
+                self.outage(&consumers, outage).await?;
+                self.set_present(&consumers, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses each name with the given probability, but at least one if there is any.
+    fn choose(&mut self, mut names: Vec<String>, probability: f64) -> Vec<String> {
+        names.sort();
+        names.shuffle(&mut self.rng);
+        let count = names
+            .iter()
+            .filter(|_| self.rng.random_bool(probability))
+            .count();
+        names.truncate(count.max(1));
+        names
+    }
+
+    fn each_link(&self, names: &[String], change: impl Fn(&Link)) {
+        for name in names {
+            change(&self.deployment.links[name]);
+        }
+    }
+
+    fn set_present(&self, consumers: &[String], present: bool) {
+        for name in consumers {
+            self.deployment.presence[name].send_replace(present);
+        }
+    }
+
+    fn millis(&mut self, range: std::ops::Range<u64>) -> Duration {
+        Duration::from_millis(self.rng.random_range(range))
+    }
+
+    fn note(&mut self, fault: Fault, target: &str) {
+        let seconds = self.started.elapsed().as_secs_f32();
+        self.history
+            .push(format!("{seconds:6.1} s  {fault:?} {target}"));
+    }
+
+    fn edit_routes(&mut self) -> String {
+        let Some(routes) = &mut self.routes else {
+            return String::new();
+        };
+        let edits = routes.edit(&mut self.rng);
+        self.deployment.gateways[0].configure(&routes.config());
+        edits
+    }
+
+    /// Waits while `parts` are out of service, then requires that the other flows still progress.
+    async fn outage(&self, parts: &[String], duration: Duration) -> Result<(), String> {
+        sleep(duration).await;
+        self.expect_progress(parts).await
+    }
+
+    /// Waits until each flow that depends on nothing `broken` has delivered a new message.
+    async fn expect_progress(&self, broken: &[String]) -> Result<(), String> {
+        let is_removed = |flow: &Flow| {
+            let routes = self.routes.as_ref();
+            routes.is_some_and(|routes| routes.is_removed(&flow.name))
+        };
+        let mut waiting = Vec::new();
+        for flow in self.deployment.flows.all() {
+            if !is_removed(&flow) && !broken.iter().any(|part| flow.depends_on(part)) {
+                let next = flow.record().acknowledged;
+                waiting.push((flow, next));
+            }
+        }
+        let all_progressed = || {
+            waiting.retain(|(flow, next)| flow.record().highest_arrival < Some(*next));
+            waiting.is_empty()
+        };
+        eventually(all_progressed, RECOVERY).await;
+        let mut violations = Vec::new();
+        for (flow, next) in waiting {
+            let record = flow.record();
+            violations.push(format!(
+                "{}: no progress: expected {next}, last arrival {:?}, last producer error {:?}",
+                flow.name, record.highest_arrival, record.producer_error
+            ));
+        }
+        to_result(&violations)
+    }
+
+    /// Checks all messages that have been acknowledged so far. The producers keep running.
+    async fn verify(&self) -> Result<(), String> {
+        let flows = self.deployment.flows.all();
+        let ends: Vec<_> = flows
+            .iter()
+            .map(|flow| flow.record().acknowledged)
+            .collect();
+        self.expect_progress(&[]).await?;
+        let deadline = Instant::now() + RECOVERY;
+        loop {
+            let mut violations = Vec::new();
+            let dead = self.dead_letters(&mut violations).await?;
+            let mut pending = self.unbalanced_routes().await?;
+            for (flow, end) in flows.iter().zip(&ends) {
+                let dead = dead.get(&flow.name).map_or(&[][..], Vec::as_slice);
+                let missing = flow.missing(*end, dead, self.lost_connections);
+                if !missing.is_empty() {
+                    pending.push(format!("{}: lost: {}", flow.name, summarize(&missing)));
+                }
+                let found = flow.violations(self.lost_connections).into_iter();
+                violations.extend(found.map(|violation| format!("{}: {violation}", flow.name)));
+            }
+            let strays = self.deployment.flows.strays().into_iter().take(10);
+            violations.extend(strays.map(|stray| format!("unexpected message {stray}")));
+            if pending.is_empty() || Instant::now() >= deadline {
+                return to_result(&[pending, violations].concat());
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    /// Returns the dead letters of each flow, and reports those that the contract does not allow.
+    async fn dead_letters(
+        &self,
+        violations: &mut Vec<String>,
+    ) -> Result<BTreeMap<String, Vec<u64>>, String> {
+        let mut dead: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for gateway in &self.deployment.gateways {
+            for letter in gateway.list("deadletters?payload=1&").await? {
+                let payload = letter["payload"].as_str().unwrap_or_default();
+                let (flow, number) = parse(payload.as_bytes()).unwrap_or_default();
+                let numbers = dead.entry(flow.to_owned()).or_default();
+                numbers.push(number);
+                // A message can be in flight at several connection losses in a row, but rarely.
+                let is_poison = self.lost_connections && letter["cause"] == "attempts_exhausted";
+                if numbers.len() == 1 + usize::from(is_poison) {
+                    violations.push(format!("{flow}: unexpected dead letter: {letter}"));
+                }
+            }
+        }
+        Ok(dead)
+    }
+
+    async fn unbalanced_routes(&self) -> Result<Vec<String>, String> {
+        let mut routes = Vec::new();
+        for gateway in &self.deployment.gateways {
+            routes.extend(gateway.list("routes?").await?);
+        }
+        routes.retain(|route| route["difference"] != 0);
+        let describe = |route: &Value| format!("counters do not balance: {route}");
+        Ok(routes.iter().map(describe).collect())
+    }
+}
+
+fn to_result(violations: &[String]) -> Result<(), String> {
+    match violations {
+        [] => Ok(()),
+        _ => Err(violations.join("\n")),
+    }
+}

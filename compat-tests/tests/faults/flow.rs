@@ -1,0 +1,183 @@
+//! Records what was acknowledged and what arrived, and checks the record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// What the route of a flow guarantees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Guarantee {
+    AtLeastOnce,
+    /// Publish/subscribe: nothing is lost while the subscriber stays connected.
+    WhileSubscribed,
+    AtMostOnce,
+}
+
+/// Numbered messages from one producer on one topic. A payload is `FLOW NUMBER`.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    pub(crate) name: String,
+    pub(crate) guarantee: Guarantee,
+    pub(crate) ordered: bool,
+    /// The route, the source and the destination. If empty, the flow depends on everything.
+    pub(crate) path: Vec<String>,
+    record: Mutex<Record>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Record {
+    /// Earlier messages were sent before the deployment was ready, and are not checked.
+    pub(crate) first_checked: u64,
+    /// The producer has an acknowledgement for all lower numbers.
+    pub(crate) acknowledged: u64,
+    /// The numbers in the order of their arrival.
+    pub(crate) arrivals: Vec<u64>,
+    pub(crate) highest_arrival: Option<u64>,
+    pub(crate) producer_error: Option<String>,
+}
+
+impl Flow {
+    pub(crate) fn new(name: &str, guarantee: Guarantee) -> Self {
+        Self {
+            name: name.to_owned(),
+            guarantee,
+            ordered: true,
+            path: Vec::new(),
+            record: Mutex::default(),
+        }
+    }
+
+    /// Marks a flow whose weida peer sends or receives each message on a stream of its own.
+    pub(crate) const fn unordered(mut self) -> Self {
+        self.ordered = false;
+        self
+    }
+
+    pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap()
+    }
+
+    pub(crate) fn depends_on(&self, part: &str) -> bool {
+        self.path.is_empty() || self.path.iter().any(|name| name == part)
+    }
+
+    /// Returns the payloads of the first `count` unacknowledged messages.
+    pub(crate) fn unacknowledged(&self, count: u64) -> Vec<String> {
+        let first = self.record().acknowledged;
+        let payload = |number| format!("{} {number}", self.name);
+        (first..first + count).map(payload).collect()
+    }
+
+    /// Records the acknowledgement of the first unacknowledged message.
+    pub(crate) fn acknowledge(&self) {
+        self.record().acknowledged += 1;
+    }
+
+    /// Returns the numbers below `end` that neither arrived nor are dead letters, but should.
+    pub(crate) fn missing(&self, end: u64, dead: &[u64], lost_connections: bool) -> Vec<u64> {
+        let may_lose = match self.guarantee {
+            Guarantee::AtLeastOnce => false,
+            Guarantee::WhileSubscribed => lost_connections,
+            Guarantee::AtMostOnce => true,
+        };
+        if may_lose {
+            return Vec::new();
+        }
+        let record = self.record();
+        let found: BTreeSet<_> = record.arrivals.iter().chain(dead).collect();
+        let numbers = record.first_checked..end;
+        numbers.filter(|number| !found.contains(number)).collect()
+    }
+
+    /// Describes the first violation of order and the forbidden duplicates.
+    pub(crate) fn violations(&self, lost_connections: bool) -> Vec<String> {
+        let record = self.record();
+        let checked = record.arrivals.iter().copied();
+        let checked = checked.filter(|number| *number >= record.first_checked);
+        let mut seen = BTreeSet::new();
+        let (firsts, duplicates): (Vec<_>, Vec<_>) =
+            checked.partition(|number| seen.insert(*number));
+        let mut violations = Vec::new();
+        if self.ordered
+            && let Some(pair) = firsts.windows(2).find(|pair| pair[0] > pair[1])
+        {
+            violations.push(format!("{} arrived before {}", pair[0], pair[1]));
+        }
+        if !lost_connections && !duplicates.is_empty() {
+            violations.push(format!("duplicates: {}", summarize(&duplicates)));
+        }
+        violations
+    }
+}
+
+/// Shows the start of a list of numbers.
+pub(crate) fn summarize(numbers: &[u64]) -> String {
+    let shown = &numbers[..numbers.len().min(12)];
+    format!("{} messages, from {shown:?}", numbers.len())
+}
+
+/// Splits a payload into the flow's name and the number.
+pub(crate) fn parse(payload: &[u8]) -> Option<(&str, u64)> {
+    let (name, number) = std::str::from_utf8(payload).ok()?.split_once(' ')?;
+    Some((name, number.parse().ok()?))
+}
+
+/// The flows of a deployment, shared with its consumers.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Flows {
+    by_name: Arc<Mutex<BTreeMap<String, Arc<Flow>>>>,
+    /// The destination that this handle records arrivals for.
+    destination: String,
+    /// Payloads that arrived at a destination that they were not sent to.
+    strays: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Flows {
+    pub(crate) fn insert(&self, flow: Arc<Flow>) {
+        self.by_name.lock().unwrap().insert(flow.name.clone(), flow);
+    }
+
+    /// Returns a handle for the consumers at one destination.
+    pub(crate) fn at(&self, destination: &str) -> Self {
+        Self {
+            destination: destination.to_owned(),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Flow>> {
+        self.by_name.lock().unwrap().values().cloned().collect()
+    }
+
+    pub(crate) fn strays(&self) -> BTreeSet<String> {
+        self.strays.lock().unwrap().clone()
+    }
+
+    /// Records that a consumer received `payload`. Call it before acknowledging the message.
+    pub(crate) fn arrived(&self, payload: &[u8]) {
+        let flows = self.by_name.lock().unwrap();
+        let is_expected = |flow: &Flow| flow.path.last().is_none_or(|to| *to == self.destination);
+        match parse(payload).and_then(|(name, number)| Some((flows.get(name)?, number))) {
+            Some((flow, number)) if is_expected(flow) => {
+                let mut record = flow.record();
+                record.arrivals.push(number);
+                record.highest_arrival = record.highest_arrival.max(Some(number));
+            }
+            _ => {
+                let stray = format!("\"{}\" at {}", payload.escape_ascii(), self.destination);
+                self.strays.lock().unwrap().insert(stray);
+            }
+        }
+    }
+}
+
+#[test]
+fn checker_finds_losses_reordering_and_duplicates() {
+    let flow = Flow::new("flow", Guarantee::AtLeastOnce);
+    flow.record().arrivals = vec![0, 1, 0, 4];
+    assert_eq!(flow.missing(5, &[2], true), [3]);
+    assert!(flow.violations(true).is_empty());
+    assert_eq!(flow.violations(false), ["duplicates: 1 messages, from [0]"]);
+    flow.record().arrivals.push(3);
+    assert!(flow.missing(5, &[2], true).is_empty());
+    assert_eq!(flow.violations(true), ["4 arrived before 3"]);
+}

@@ -1,0 +1,38 @@
+//! Black-box fault tests of the delivery guarantees in `docs/delivery.md`.
+//!
+//! Producers send numbered messages through real gateways and brokers while a seeded [`driver`]
+//! injects faults. It checks the same invariants for every deployment:
+//!
+//! - A message that was acknowledged to its producer arrives, or is a dead letter.
+//! - The first copies of a flow's messages arrive in order.
+//! - No message arrives twice until a connection is lost.
+//! - Only poison messages become dead letters, since no destination here rejects anything.
+//! - A fault stalls only the flows that it touches, and all flows recover.
+//! - The counters of every route balance.
+//!
+//! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
+//! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
+//! recipe of the cookbook by number.
+
+#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+
+mod consumer;
+mod cookbook;
+mod deployment;
+mod driver;
+mod flow;
+mod gateway;
+#[expect(dead_code, reason = "shared with the benchmarks")]
+#[path = "../../benches/shared/mosquitto.rs"]
+mod mosquitto;
+mod pairs;
+mod producer;
+#[expect(dead_code, reason = "shared with the AMQP tests")]
+#[path = "../amqp/rabbit.rs"]
+mod rabbit;
+#[expect(dead_code, reason = "shared with the scenario tests")]
+#[path = "../shared/world.rs"]
+mod world;
+
+/// The result of a client's connection. After an error the client reconnects.
+type ClientResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -1,0 +1,304 @@
+//! One gateway with a blocking and a spilling route for every pair of source and destination.
+
+use std::net::SocketAddr;
+
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
+use serde_json::json;
+use weida_testkit::{NatsServer, NatsVersion};
+
+use crate::consumer::{Consumer, jetstream};
+use crate::deployment::Deployment;
+use crate::driver;
+use crate::flow::{Flow, Guarantee};
+use crate::gateway::{Gateway, free_address};
+use crate::producer::Producer;
+use crate::rabbit::Rabbit;
+use crate::world::{is_long, report};
+
+/// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens
+/// a filter by replacing `LAST`.
+const SOURCES: &[(&str, &str)] = &[
+    ("listener", "listen = 'mqtt', filter = 'in/NAME/LAST'"),
+    (
+        "mosquitto",
+        "broker = 'mosquitto-in', filter = 'in/NAME/LAST'",
+    ),
+    (
+        "nats",
+        "broker = 'nats', stream = 'in', consumer = 'NAME', filter_subject = 'in.NAME.LAST', \
+         provision = 'ensure'",
+    ),
+    ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
+    ("weida", "weida = '/NAME', pattern = 'pull'"),
+    ("amqp10", "listen = 'amqp10', address = 'in-NAME'"),
+];
+
+/// The name and `to` of each destination. Its link and its consumer have the same name.
+const DESTINATIONS: &[(&str, &str)] = &[
+    ("mosquitto", "broker = 'mosquitto', topic = 'out/NAME'"),
+    (
+        "nats",
+        "broker = 'nats', subject = 'out.NAME', expect_stream = 'out'",
+    ),
+    (
+        "rabbit",
+        "broker = 'rabbit', exchange = '', routing_key = 'out'",
+    ),
+    ("hub", "weida = 'HUB/in', pattern = 'push'"),
+    ("peer", "weida = 'PEER/in', pattern = 'push'"),
+    ("session", "listen = 'mqtt', topic = 'session/NAME'"),
+    ("clean", "listen = 'mqtt', topic = 'clean/NAME'"),
+    ("receiver", "listen = 'amqp10', address = 'out-NAME'"),
+];
+
+/// Settings that a route edit adds.
+const TUNINGS: &[&str] = &[
+    "",
+    "in_flight = 7",
+    "buffer = { messages = 5 }",
+    "rate = { per_second = 200 }",
+];
+
+/// The editable configuration of the gateway under test.
+pub(crate) struct RouteTable {
+    /// Everything except the routes.
+    preamble: String,
+    routes: Vec<Route>,
+}
+
+#[derive(Clone)]
+struct Route {
+    name: String,
+    source: &'static str,
+    destination: &'static str,
+    from: String,
+    to: String,
+    spills: bool,
+    is_wide: bool,
+    tuning: &'static str,
+    /// Whether edits remove the route and add it again.
+    is_spare: bool,
+    is_removed: bool,
+}
+
+impl RouteTable {
+    pub(crate) fn config(&self) -> String {
+        let mut config = self.preamble.clone();
+        for route in self.routes.iter().filter(|route| !route.is_removed) {
+            let Route {
+                name, to, tuning, ..
+            } = route;
+            let last = match (route.is_wide, route.source) {
+                (false, _) => "a",
+                (true, "nats") => ">",
+                (true, _) => "#",
+            };
+            let from = route.from.replace("LAST", last);
+            let overflow = if route.spills {
+                "overflow = 'spill'"
+            } else {
+                ""
+            };
+            let table = format!(
+                "[[route]]\nname = 'NAME'\nfrom = {{ {from} }}\nto = {{ {to} }}\n{overflow}\n{tuning}\n"
+            );
+            config += &table.replace("NAME", name);
+        }
+        config
+    }
+
+    /// Reorders all routes, adds or removes one, and changes a few. Returns a description.
+    pub(crate) fn edit(&mut self, rng: &mut StdRng) -> String {
+        self.routes.shuffle(rng);
+        let spare = self.routes.iter_mut().find(|route| route.is_spare).unwrap();
+        spare.is_removed = !spare.is_removed;
+        let verb = if spare.is_removed { "remove" } else { "add" };
+        let mut edits = vec![format!("{verb} {}", spare.name)];
+        for _ in 0..8 {
+            let route = self.routes.choose_mut(rng).unwrap();
+            let edit = match rng.random_range(0..3) {
+                0 if route.from.contains("LAST") => {
+                    route.is_wide = true;
+                    "widen"
+                }
+                1 => {
+                    route.spills = !route.spills;
+                    "toggle spill"
+                }
+                _ => {
+                    route.tuning = TUNINGS.choose(rng).unwrap();
+                    route.tuning
+                }
+            };
+            edits.push(format!("{}: {edit}", route.name));
+        }
+        format!("({})", edits.join(", "))
+    }
+
+    pub(crate) fn is_removed(&self, name: &str) -> bool {
+        let mut routes = self.routes.iter();
+        routes.any(|route| route.is_removed && route.name == name)
+    }
+
+    pub(crate) fn restore_removed(&mut self) {
+        for route in &mut self.routes {
+            route.is_removed = false;
+        }
+    }
+}
+
+impl Route {
+    fn flow(&self) -> Flow {
+        let guarantee = match (self.source, self.destination) {
+            // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
+            ("mosquitto", _) if self.is_spare => Guarantee::WhileSubscribed,
+            ("listener" | "mosquitto", "clean") => Guarantee::WhileSubscribed,
+            _ => Guarantee::AtLeastOnce,
+        };
+        let mut flow = Flow::new(&self.name, guarantee);
+        flow.ordered = self.destination != "peer";
+        let source = match self.source {
+            "mosquitto" => "mosquitto-in",
+            source => source,
+        };
+        flow.path = [&self.name, source, self.destination]
+            .map(str::to_owned)
+            .into();
+        flow
+    }
+}
+
+fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
+    let mut routes = Vec::new();
+    for (source, from) in SOURCES {
+        for (destination, to) in DESTINATIONS {
+            if from.starts_with("weida") && to.starts_with("weida") {
+                continue;
+            }
+            let mut from = (*from).to_owned();
+            if *source == "nats" && !is_long() {
+                // After a kill, the server redelivers only after this time. The default is 30 s.
+                from += ", ack_wait = '5s'";
+            }
+            let has_spare = *destination == "rabbit" && from.starts_with("broker");
+            for kind in ["block", "spill"]
+                .into_iter()
+                .chain(has_spare.then_some("spare"))
+            {
+                routes.push(Route {
+                    name: format!("{source}-{destination}-{kind}"),
+                    source,
+                    destination,
+                    from: from.clone(),
+                    to: to.replace("HUB", hub).replace("PEER", peer),
+                    spills: kind == "spill",
+                    is_wide: false,
+                    tuning: "",
+                    is_spare: kind == "spare",
+                    is_removed: false,
+                });
+            }
+        }
+    }
+    routes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_pair_keeps_its_guarantees_under_faults() {
+    let (nats_server, rabbit_server) =
+        tokio::join!(NatsServer::start(NatsVersion::Current), Rabbit::start());
+    let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
+    let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
+    let nats_client = async_nats::connect(nats_server.url()).await.unwrap();
+    for name in ["in", "out"] {
+        let config = json!({ "name": name, "subjects": [format!("{name}.>")] });
+        let api = format!("STREAM.CREATE.{name}");
+        jetstream(&nats_client, &api, config).await.unwrap();
+    }
+    let rabbit_client = rabbit_server.client().await;
+    rabbit_client.queue("out").await;
+
+    let mut deployment = Deployment::new();
+    let (mosquitto_in, mosquitto) = (deployment.mosquitto().await, deployment.mosquitto().await);
+    let [mqtt, amqp10, weida, hub_weida] = [(); 4].map(|()| free_address());
+    let gateway = Gateway::new(deployment.folder.path(), "gateway");
+    let hub = Gateway::new(deployment.folder.path(), "hub");
+    let hub_url = deployment
+        .weida_link("hub", &hub.fingerprint, hub_weida)
+        .await;
+    let (peer_url, peer, peer_tls) = deployment.weida_peer("peer").await;
+    let to_mosquitto_in = deployment.tcp_link("mosquitto-in", mosquitto_in).await;
+    let to_mosquitto = deployment.tcp_link("mosquitto", mosquitto).await;
+    let to_nats = deployment.tcp_link("nats", nats).await;
+    let to_rabbit = deployment.tcp_link("rabbit", rabbit).await;
+
+    hub.configure(&format!(
+        "listen = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
+         grant = [{{ who = ['peer:*'], listen = 'weida', publish = ['/in'] }}]
+         broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
+         [gateway]
+         data_dir = 'data'
+         [[route]]
+         name = 'hub'
+         from = {{ weida = '/in', pattern = 'pull' }}
+         to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}"
+    ));
+    let preamble = format!(
+        "listen = [
+           {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], anonymous_sessions = true }},
+           {{ name = 'amqp10', protocol = 'amqp10', bind = '{amqp10}', auth = ['anonymous'] }},
+           {{ name = 'weida', protocol = 'weida', bind = '{weida}' }},
+         ]
+         grant = [
+           {{ who = ['anonymous'], listen = 'mqtt', publish = ['#'], subscribe = ['#'] }},
+           {{ who = ['anonymous'], listen = 'amqp10', publish = ['*'], subscribe = ['*'] }},
+           {{ who = ['peer:*'], listen = 'weida', publish = ['*'] }},
+         ]
+         broker = [
+           {{ name = 'mosquitto-in', protocol = 'mqtt', url = 'mqtt://{to_mosquitto_in}' }},
+           {{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{to_mosquitto}' }},
+           {{ name = 'nats', protocol = 'nats', url = 'nats://{to_nats}' }},
+           {{ name = 'rabbit', protocol = 'amqp091', url = 'amqp://{to_rabbit}' }},
+         ]
+         [gateway]
+         data_dir = 'data'\n"
+    );
+    let routes = all_routes(&hub_url, &peer_url);
+    for route in &routes {
+        let name = &route.name;
+        let producer = match route.source {
+            "listener" => Producer::Mqtt(mqtt, format!("in/{name}/a")),
+            "mosquitto" => Producer::Mqtt(mosquitto_in, format!("in/{name}/a")),
+            "nats" => Producer::Stream(nats, format!("in.{name}.a")),
+            "rabbit" => {
+                rabbit_client.queue(name).await;
+                Producer::Queue(rabbit, name.clone())
+            }
+            "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
+            "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
+            source => panic!("source {source} has no producer"),
+        };
+        deployment.produce(route.flow(), producer);
+        if route.destination == "receiver" {
+            deployment.consume("receiver", Consumer::Link(amqp10, format!("out-{name}")));
+        }
+    }
+    deployment.observe("mosquitto", Consumer::Mqtt(mosquitto, "out/#"));
+    deployment.observe("hub", Consumer::Mqtt(mosquitto, "hub/#"));
+    deployment.observe("nats", Consumer::Stream(nats, "out"));
+    deployment.observe("rabbit", Consumer::Queue(rabbit, "out"));
+    deployment.consume("peer", Consumer::Pull(peer, peer_tls, "/in"));
+    deployment.consume("session", Consumer::MqttSession(mqtt, "session/#"));
+    deployment.consume("clean", Consumer::Mqtt(mqtt, "clean/#"));
+
+    let routes = RouteTable { preamble, routes };
+    gateway.configure(&routes.config());
+    deployment.gateways = vec![gateway, hub];
+    let result = driver::run(deployment, Some(routes), driver::seed(), 2).await;
+    // The brokers would print their logs if they were dropped by the panic.
+    drop((nats_server, rabbit_server));
+    let summary = result.unwrap_or_else(|failure| panic!("{failure}"));
+    report("faults over every pair of source and destination", &summary);
+}

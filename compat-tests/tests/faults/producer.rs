@@ -1,0 +1,252 @@
+//! Clients that send a flow. After a failure they resend, in order, what was not acknowledged.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use fe2o3_amqp::connection::ConnectionHandle;
+use fe2o3_amqp::sasl_profile::SaslProfile;
+use fe2o3_amqp::types::messaging::{Message, Properties};
+use fe2o3_amqp::types::primitives::Binary;
+use fe2o3_amqp::{Connection, Sender, Session};
+use futures_util::StreamExt;
+use lapin::BasicProperties;
+use lapin::options::BasicPublishOptions;
+use rumqttc::v5::mqttbytes::QoS;
+use rumqttc::v5::mqttbytes::v5::PubAckReason;
+use rumqttc::v5::{AsyncClient, Event, Incoming, MqttOptions};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use weida::{
+    Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
+};
+
+use crate::flow::{Flow, Flows};
+use crate::{ClientResult, rabbit};
+
+/// Messages that a producer sends before it waits for their acknowledgements.
+const BURST: u64 = 4;
+/// The time between bursts.
+const INTERVAL: Duration = Duration::from_millis(300);
+
+/// The user name and password of clients that need a login.
+pub(crate) const LOGIN: (&str, &str) = ("client", "a-password-for-tests");
+
+#[derive(Debug, Clone)]
+pub(crate) enum Producer {
+    /// An MQTT 5 client that publishes to a topic at QoS 1.
+    Mqtt(SocketAddr, String),
+    /// A NATS client that publishes to a subject of a stream.
+    Stream(SocketAddr, String),
+    /// An AMQP 0-9-1 client that publishes to a queue.
+    Queue(SocketAddr, String),
+    /// An AMQP 1.0 client that sends to an address, with or without [`LOGIN`].
+    Link(SocketAddr, String, bool),
+    /// A weida peer that pushes to a URL and waits for `accepted`.
+    Push(String),
+    /// A weida peer that sends requests to a URL. A reply counts as the arrival.
+    Request(String),
+    /// A weida publisher that binds a path and publishes on a topic.
+    Publish(SocketAddr, ServerTls, &'static str, &'static str),
+    /// A ZeroMQ PUB socket that binds and publishes on a topic.
+    Zmq(SocketAddr, &'static str),
+}
+
+impl Producer {
+    /// Whether the client has to be told that the gateway restarted. QUIC has no reset that would
+    /// tell it before the idle timeout.
+    pub(crate) const fn connects_over_quic(&self) -> bool {
+        matches!(self, Self::Push(_) | Self::Request(_))
+    }
+
+    /// Connects and sends until the connection fails.
+    pub(crate) async fn run(&self, flow: &Flow, flows: &Flows) -> ClientResult {
+        match self {
+            Self::Mqtt(broker, topic) => mqtt(*broker, topic, flow).await,
+            Self::Stream(server, subject) => stream(*server, subject, flow).await,
+            Self::Queue(broker, name) => queue(*broker, name, flow).await,
+            Self::Link(listener, address, login) => link(*listener, address, *login, flow).await,
+            Self::Push(url) => push(url, flow).await,
+            Self::Request(url) => request(url, flow, flows).await,
+            Self::Publish(address, tls, path, topic) => {
+                let runtime = Runtime::new(RuntimeConfig::default())?;
+                let listener = runtime.listener();
+                let publisher = listener.publisher(path)?;
+                let _binding = listener.bind_quic(*address, tls.clone()).await?;
+                loop {
+                    for payload in next_burst(flow).await {
+                        publisher.publish(topic, payload)?;
+                        flow.acknowledge();
+                    }
+                }
+            }
+            Self::Zmq(address, topic) => {
+                let socket = weida_zmq::PubSocket::new(&weida_zmq::Context::new())?;
+                socket.bind(&format!("tcp://{address}"))?;
+                loop {
+                    for payload in next_burst(flow).await {
+                        let frames = [(*topic).to_owned(), payload];
+                        socket.send(weida_zmq::Message::multipart(frames)).await?;
+                        flow.acknowledge();
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn next_burst(flow: &Flow) -> Vec<String> {
+    // The jitter spreads the producers out, so that some message is in flight at every fault.
+    sleep(INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+    flow.unacknowledged(BURST)
+}
+
+async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
+    let options = MqttOptions::new(&flow.name, broker.ip().to_string(), broker.port());
+    let (client, mut events) = AsyncClient::new(options, BURST as usize);
+    loop {
+        let burst = next_burst(flow).await;
+        let mut open = burst.len();
+        for payload in burst {
+            client.try_publish(topic, QoS::AtLeastOnce, false, payload)?;
+        }
+        while open > 0 {
+            let Event::Incoming(Incoming::PubAck(ack)) = events.poll().await? else {
+                continue;
+            };
+            match ack.reason {
+                PubAckReason::Success | PubAckReason::NoMatchingSubscribers => flow.acknowledge(),
+                reason => return Err(format!("PUBACK {reason:?}").into()),
+            }
+            open -= 1;
+        }
+    }
+}
+
+async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> ClientResult {
+    let client = async_nats::connect(server.to_string()).await?;
+    let inbox = client.new_inbox();
+    let mut acks = client.subscribe(inbox.clone()).await?;
+    loop {
+        for payload in next_burst(flow).await {
+            let subject = subject.to_owned();
+            let published = client.publish_with_reply(subject, inbox.clone(), payload.into());
+            published.await?;
+            let ack = acks.next().await.ok_or("the connection is closed")?;
+            let ack: serde_json::Value = serde_json::from_slice(&ack.payload)?;
+            if ack.get("error").is_some() {
+                return Err(ack.to_string().into());
+            }
+            flow.acknowledge();
+        }
+    }
+}
+
+async fn queue(broker: SocketAddr, name: &str, flow: &Flow) -> ClientResult {
+    let client = rabbit::Client::connect(broker.port()).await;
+    loop {
+        let mut confirms = Vec::new();
+        for payload in next_burst(flow).await {
+            let (options, properties) =
+                (BasicPublishOptions::default(), BasicProperties::default());
+            let (exchange, key, payload) = ("".into(), name.into(), payload.as_bytes());
+            let published = client
+                .channel
+                .basic_publish(exchange, key, options, payload, properties);
+            confirms.push(published.await?);
+        }
+        for confirm in confirms {
+            if !confirm.await?.is_ack() {
+                return Err("basic.nack".into());
+            }
+            flow.acknowledge();
+        }
+    }
+}
+
+pub(crate) async fn amqp10_connection(
+    listener: SocketAddr,
+    login: bool,
+) -> ClientResult<ConnectionHandle<()>> {
+    let stream = TcpStream::connect(listener).await?;
+    stream.set_nodelay(true)?;
+    let profile = match login {
+        true => SaslProfile::from(LOGIN),
+        false => SaslProfile::Anonymous,
+    };
+    let container = format!("{:x}", rand::random::<u64>());
+    let builder = Connection::builder().container_id(container);
+    Ok(Box::pin(builder.sasl_profile(profile).open_with_stream(stream)).await?)
+}
+
+async fn link(listener: SocketAddr, address: &str, login: bool, flow: &Flow) -> ClientResult {
+    let mut connection = amqp10_connection(listener, login).await?;
+    let mut session = Session::begin(&mut connection).await?;
+    let mut sender = Box::pin(Sender::attach(&mut session, "sender", address)).await?;
+    let send = async {
+        loop {
+            let mut outcomes = Vec::new();
+            for payload in next_burst(flow).await {
+                let message = Message::builder()
+                    .properties(Properties::builder().subject(&*flow.name).build())
+                    .data(Binary::from(payload.into_bytes()));
+                outcomes.push(sender.send_batchable(message.build()).await?);
+            }
+            for outcome in outcomes {
+                let outcome = outcome.await?;
+                if !outcome.is_accepted() {
+                    return Err(format!("{outcome:?}").into());
+                }
+                flow.acknowledge();
+            }
+        }
+    };
+    // Pending outcomes do not fail when the connection ends.
+    tokio::select! {
+        result = Box::pin(send) => result,
+        closed = connection.on_close() => Err(format!("connection closed: {closed:?}").into()),
+    }
+}
+
+pub(crate) fn weida_client() -> ClientResult<(Runtime, ClientTls)> {
+    let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate()?);
+    Ok((Runtime::new(RuntimeConfig::default())?, tls))
+}
+
+async fn push(url: &str, flow: &Flow) -> ClientResult {
+    let (runtime, tls) = weida_client()?;
+    let pusher = runtime.pusher(tls);
+    pusher.connect(url).await?;
+    let accepted = Acknowledgement::Accepted.into();
+    loop {
+        // One at a time, because transfers on separate streams have no order.
+        for payload in next_burst(flow).await {
+            let meta = TransferMeta::default().with_topic(&*flow.name);
+            let mut transfer = pusher.open(meta.with_report([accepted])).await?;
+            let mut reports = transfer.cursors().ok_or("no report was requested")?;
+            transfer.write_all(payload.as_bytes()).await?;
+            transfer.finish()?;
+            while reports.offset(accepted) != Some(payload.len() as u64) {
+                reports
+                    .changed()
+                    .await
+                    .ok_or("the message was not accepted")?;
+            }
+            flow.acknowledge();
+        }
+    }
+}
+
+async fn request(url: &str, flow: &Flow, flows: &Flows) -> ClientResult {
+    let (runtime, tls) = weida_client()?;
+    let requester = runtime.requester(tls);
+    requester.connect(url).await?;
+    loop {
+        for payload in next_burst(flow).await {
+            // A request that fails is not repeated.
+            flow.acknowledge();
+            let meta = TransferMeta::default().with_topic(&*flow.name);
+            let reply = requester.request_with(meta, payload.as_bytes()).await?;
+            flows.arrived(&reply.collect(1024).await?);
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Bridges and pipelines with the configuration that a user would write: rules 5 and 8 of
+//! `docs/delivery.md`.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+use weida_testkit::{FreePort, NatsServer, NatsVersion, Process, Ready, bin, eventually};
+
+use super::Other;
+use crate::killed::mosquitto;
+use crate::world::{Gateway, PATIENCE, admin_port, finish};
+
+/// How long a test waits for a copy that must not arrive.
+const QUIET: Duration = Duration::from_millis(500);
+
+/// A Mosquitto with a client that subscribes to `#` and to `$hub/#`.
+struct Mosquitto {
+    port: String,
+    subscriber: Process,
+    _broker: Process,
+    _folder: TempDir,
+}
+
+impl Mosquitto {
+    async fn start() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let port = FreePort::take().unwrap().release().unwrap().port();
+        let broker = mosquitto(folder.path(), port).await;
+        let port = port.to_string();
+        let subscriber = Process::builder("stdbuf")
+            .args(["-oL", "mosquitto_sub", "-d", "-p", &port, "-q", "1"])
+            .args(["-t", "#", "-t", "$hub/#", "-F", "got %t %p"])
+            .ready(Ready::Line("Subscribed".to_owned()))
+            .ready_within(PATIENCE)
+            .spawn()
+            .await
+            .unwrap();
+        Self {
+            port,
+            subscriber,
+            _broker: broker,
+            _folder: folder,
+        }
+    }
+
+    fn url(&self) -> String {
+        format!("mqtt://127.0.0.1:{}", self.port)
+    }
+
+    async fn publish(&self, topic: &str, payload: &str, more: &[&str]) {
+        let mut arguments = vec!["-p", &self.port, "-q", "1", "-t", topic, "-m", payload];
+        arguments.extend(more);
+        let (code, _, stderr) = finish("mosquitto_pub", &arguments, b"").await;
+        assert_eq!(code, Some(0), "{stderr}");
+    }
+
+    fn copies(&self, topic: &str, payload: &str) -> usize {
+        let line = format!("got {topic} {payload}");
+        let lines = self.subscriber.stdout();
+        lines.iter().filter(|got| **got == line).count()
+    }
+
+    async fn receives(&self, topic: &str, payload: &str) {
+        let received = eventually(|| self.copies(topic, payload) > 0, PATIENCE).await;
+        assert!(received, "{topic}: {:?}", self.subscriber.stdout());
+    }
+
+    /// Publishes until `other` receives `renamed`, because the gateway subscribes asynchronously.
+    async fn reaches(&self, topic: &str, other: &Self, renamed: &str) {
+        let probe = async {
+            while other.copies(renamed, "probe") == 0 {
+                self.publish(topic, "probe", &[]).await;
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(PATIENCE, probe).await.expect("the route delivers");
+    }
+
+    async fn retained(&self, topic: &str) -> String {
+        let arguments = ["-p", &self.port, "-t", topic, "-C", "1", "-W", "5"];
+        let (_, stdout, _) = finish("mosquitto_sub", &arguments, b"").await;
+        stdout.trim().to_owned()
+    }
+}
+
+fn broker(name: &str, url: &str) -> String {
+    format!(
+        "[[broker]]\nname = '{name}'\nprotocol = '{}'\nurl = '{url}'\n",
+        &url[..4]
+    )
+}
+
+fn route(name: &str, from: &str, to: &str) -> String {
+    format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
+}
+
+fn configuration(tables: &[String]) -> String {
+    let (tables, admin) = (tables.concat(), admin_port());
+    format!("[gateway]\ndata_dir = 'data'\n{tables}[admin]\nbind = \"127.0.0.1:{admin}\"\n")
+}
+
+async fn assert_no_losses(gateway: &Gateway) {
+    for series in ["route_dropped_total", "route_dead_lettered_total"] {
+        assert!(gateway.sum(series).await < 0.5, "{series}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
+    let (one, other) = (Mosquitto::start().await, Mosquitto::start().await);
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("gateway.toml");
+    let init = format!(
+        "--config {} init --offline --broker {} --broker {} --broker {}#plant.> \
+         --weida 127.0.0.1:0 --admin 127.0.0.1:{}",
+        file.display(),
+        one.url(),
+        other.url(),
+        server.url(),
+        admin_port()
+    );
+    let init: Vec<&str> = init.split(' ').collect();
+    let (code, _, stderr) = finish(bin("weida-gateway").unwrap(), &init, b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let text = std::fs::read_to_string(&file).unwrap();
+    let text = text.replace("[admin]                            #", "[admin]\n#");
+    let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
+    one.reaches("plant/probe", &other, "plant/probe").await;
+    other.reaches("plant/back", &one, "plant/back").await;
+
+    let nats = Other::at(&server).await;
+    let mut subscriber = nats.0.subscribe("plant.7.>").await.unwrap();
+    nats.0.flush().await.unwrap();
+    one.publish("plant/7/temp", "21.5", &["--repeat", "20"])
+        .await;
+    for _ in 0..20 {
+        timeout(PATIENCE, subscriber.next()).await.unwrap().unwrap();
+    }
+    nats.0.publish("plant.8", "9".into()).await.unwrap();
+    one.receives("plant/8", "9").await;
+    other.receives("plant/8", "9").await;
+    assert!(timeout(QUIET, subscriber.next()).await.is_err());
+    for broker in [&one, &other] {
+        assert_eq!(broker.copies("plant/7/temp", "21.5"), 20);
+        assert_eq!(broker.copies("plant/8", "9"), 1);
+    }
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_route_reads_what_the_first_wrote_to_a_stream() {
+    let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let nats = Other::at(&server).await;
+    nats.stream("BUFFER", &["plant.>"]).await;
+    let stream = "broker = 'n', stream = 'BUFFER', consumer = 'up', provision = 'ensure'";
+    let gateway = Gateway::run(&configuration(&[
+        broker("site", &site.url()),
+        broker("n", &server.url()),
+        broker("cloud", &cloud.url()),
+        route(
+            "in",
+            "broker = 'site', filter = 'plant/#'",
+            "broker = 'n', expect_stream = 'BUFFER'",
+        ),
+        route("up", stream, "broker = 'cloud'"),
+    ]))
+    .await;
+    site.reaches("plant/7", &cloud, "plant/7").await;
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_route_reads_what_the_first_wrote_to_an_mqtt_broker() {
+    let (edge, site) = (Mosquitto::start().await, Mosquitto::start().await);
+    let cloud = Mosquitto::start().await;
+    let gateway = Gateway::run(&configuration(&[
+        broker("edge", &edge.url()),
+        broker("site", &site.url()),
+        broker("cloud", &cloud.url()),
+        route(
+            "in",
+            "broker = 'edge', filter = 'plant/#'",
+            "broker = 'site'",
+        ),
+        route(
+            "up",
+            "broker = 'site', filter = 'plant/#'",
+            "broker = 'cloud'",
+        ),
+    ]))
+    .await;
+    edge.reaches("plant/7", &cloud, "plant/7").await;
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_with_copied_headers_crosses_a_two_way_bridge() {
+    let near = NatsServer::start(NatsVersion::Current).await;
+    let far = NatsServer::start(NatsVersion::Current).await;
+    let gateway = Gateway::run(&configuration(&[
+        broker("near", &near.url()),
+        broker("far", &far.url()),
+        route(
+            "out",
+            "broker = 'near', subject = 'app.>'",
+            "broker = 'far'",
+        ),
+        route(
+            "back",
+            "broker = 'far', subject = 'app.>'",
+            "broker = 'near'",
+        ),
+    ]))
+    .await;
+    let (caller, worker) = (Other::at(&near).await.0, Other::at(&far).await.0);
+    let mut results = caller.subscribe("app.result").await.unwrap();
+    let mut jobs = worker.subscribe("app.job").await.unwrap();
+    tokio::select! {
+        _ = timeout(PATIENCE, async {
+            loop {
+                caller.publish("app.job", "job".into()).await.unwrap();
+                if let Ok(Some(job)) = timeout(QUIET, jobs.next()).await {
+                    let copied = job.headers.expect("the gateway marks the job");
+                    let answer = worker.publish_with_headers("app.result", copied, "done".into());
+                    answer.await.unwrap();
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        }) => panic!("no result arrived"),
+        result = results.next() => assert_eq!(result.unwrap().payload, "done"),
+    }
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
+    let (here, there) = (Mosquitto::start().await, Mosquitto::start().await);
+    let folder = tempfile::tempdir().unwrap();
+    let text = configuration(&[
+        broker("a", &here.url()),
+        broker("b", &there.url()),
+        route(
+            "out",
+            "broker = 'a', filter = 'local/#'",
+            "broker = 'b', topic = 'site/{rest}'",
+        ),
+        route(
+            "in",
+            "broker = 'b', filter = 'site/#'",
+            "broker = 'a', topic = 'local/{rest}'",
+        ),
+    ]);
+    let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
+    here.reaches("local/up", &there, "site/up").await;
+    there.reaches("site/down", &here, "local/down").await;
+    here.publish("local/v1.0/door", "closed", &["-r"]).await;
+    there.receives("site/v1.0/door", "closed").await;
+    gateway.process.stop(PATIENCE).await.unwrap();
+
+    here.publish("local/v1.0/door", "open", &["-r"]).await;
+    let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
+    there.receives("site/v1.0/door", "open").await;
+    sleep(QUIET).await;
+    for (broker, topic) in [(&here, "local/v1.0/door"), (&there, "site/v1.0/door")] {
+        assert_eq!(broker.copies(topic, "closed"), 1, "{topic}");
+        assert_eq!(broker.retained(topic).await, "open", "{topic}");
+    }
+    assert_eq!(here.copies("local/v1.0/door", "open"), 1);
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_of_a_cloud_hub_cross_unchanged_behind_their_prefix() {
+    let (edge, hub) = (Mosquitto::start().await, Mosquitto::start().await);
+    let _gateway = Gateway::run(&configuration(&[
+        broker("a", &edge.url()),
+        broker("b", &hub.url()) + "mqtt = { version = '3.1.1' }\n",
+        route(
+            "up",
+            "broker = 'a', filter = 'az/get/#'",
+            "broker = 'b', topic = '$hub/get/{rest}'",
+        ),
+        route(
+            "down",
+            "broker = 'b', filter = '$hub/res/#'",
+            "broker = 'a', topic = 'az/res/{rest}'",
+        ),
+    ]))
+    .await;
+    for rest in ["", "?$rid=1", "$.ct=application%2Fjson&%24.to=%2Fd1"] {
+        let (get, res) = (format!("get/{rest}"), format!("res/{rest}"));
+        edge.reaches(&format!("az/{get}"), &hub, &format!("$hub/{get}"))
+            .await;
+        hub.reaches(&format!("$hub/{res}"), &edge, &format!("az/{res}"))
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
+    const BLOCKS: usize = 200;
+
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let keys = "delivery = 'at-most-once'\nordering = 'total'\n";
+    let far = Gateway::run(&configuration(&[
+        "[[listen]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'\n".to_owned(),
+        "[[grant]]\nwho = ['peer:*']\npublish = ['/blocks']\n".to_owned(),
+        broker("n", &server.url()),
+        route(
+            "r",
+            "weida = '/blocks', pattern = 'pull'",
+            "broker = 'n', subject = 'out'",
+        ) + keys,
+    ]))
+    .await;
+    let peer = format!("weida = '{}/blocks', pattern = 'push'", far.weida);
+    let _near = Gateway::run(&configuration(&[
+        broker("n", &server.url()),
+        route("r", "broker = 'n', subject = 'in'", &peer) + keys,
+    ]))
+    .await;
+    let client = Other::at(&server).await.0;
+    let mut out = client.subscribe("out").await.unwrap();
+    let probe = async {
+        while timeout(QUIET, out.next()).await.is_err() {
+            client.publish("in", "".into()).await.unwrap();
+        }
+    };
+    timeout(PATIENCE, probe).await.expect("the link delivers");
+
+    for number in 0..BLOCKS {
+        let mut block = number.to_be_bytes().to_vec();
+        block.resize([65_536, 512, 32_768, 4096][number % 4], 0);
+        client.publish("in", block.into()).await.unwrap();
+    }
+    let mut blocks = out.filter(|message| std::future::ready(!message.payload.is_empty()));
+    for number in 0..BLOCKS {
+        let block = timeout(PATIENCE, blocks.next()).await.unwrap().unwrap();
+        assert!(block.payload.starts_with(&number.to_be_bytes()), "{number}");
+    }
+}

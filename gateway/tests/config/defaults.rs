@@ -1,0 +1,171 @@
+//! What a route gets when it has only `from` and `to`, and what older files may still say.
+
+use weida_bridge::{AckOn, DeliveryClass};
+use weida_gateway::config::valid::{DeadLetterTo, OnFull, Overflow, RouteConfig, Unroutable};
+use weida_gateway::config::{Input, load_text};
+
+use super::pairs::ENDS;
+use super::{codes, load_with};
+
+const MQTT: &str = "broker = 'mosquitto', filter = 'a/#'";
+const CLIENTS: &str = "listen = 'clients', filter = 'a/#'";
+const QUEUE: &str = "broker = 'rabbit', queue = 'a'";
+const STREAM: &str = "broker = 'nats', stream = 'A', consumer = 'c'";
+const SUBJECT: &str = "broker = 'nats', subject = 'a.>'";
+const LINK: &str = "listen = 'amqp', address = '/in'";
+const PULL: &str = "weida = '/in', pattern = 'pull'";
+
+const TO_CLIENTS: &str = "listen = 'clients', topic = 'b/{topic}'";
+const TO_PEER: &str = "weida = 'weida://hub:7443/in', pattern = 'push'";
+const TO_EXCHANGE: &str = "broker = 'rabbit', exchange = 'b'";
+
+fn file(from: &str, to: &str, keys: &str) -> String {
+    format!("{ENDS}from = {{ {from} }}\nto = {{ {to} }}\n{keys}\n")
+}
+
+fn route(from: &str, to: &str, keys: &str) -> RouteConfig {
+    match load_with(&file(from, to, keys), &[]) {
+        Ok((mut config, _)) => config.routes.remove(0),
+        Err(report) => panic!("{}", report.to_text(false)),
+    }
+}
+
+#[test]
+fn weida_peer_must_accept_by_default_and_receipt_is_warned_of() {
+    for from in [MQTT, QUEUE, SUBJECT, "socket = 'pull'"] {
+        assert_eq!(route(from, TO_PEER, "").route.ack_on, AckOn::Accepted);
+    }
+    let warns = |keys| codes(load_with(&file(MQTT, TO_PEER, keys), &[])).contains(&"W021");
+    assert!(warns("ack_on = 'receipt'"));
+    assert!(!warns("") && !warns("ack_on = 'accepted'"));
+}
+
+#[test]
+fn ordered_at_most_once_route_waits_for_the_weida_peer() {
+    let ack_on = |keys| route("socket = 'pull'", TO_PEER, keys).route.ack_on;
+    assert_eq!(ack_on("delivery = 'at-most-once'"), AckOn::Sent);
+    let ordered = "delivery = 'at-most-once'\nordering = 'total'";
+    assert_eq!(ack_on(ordered), AckOn::Accepted);
+    assert_eq!(ack_on("ack_on = 'accepted'"), AckOn::Accepted);
+}
+
+#[test]
+fn stored_is_not_weaker_than_the_default_at_the_destination() {
+    let spooled = "overflow = 'spill'\nack_on = 'stored'";
+    for (to, level) in [
+        (TO_PEER, AckOn::Accepted),
+        (TO_EXCHANGE, AckOn::Accepted),
+        (TO_CLIENTS, AckOn::Receipt),
+    ] {
+        let route = route(MQTT, to, spooled);
+        assert!(route.settings().store_first);
+        assert_eq!(route.sink_route().ack_on, level, "{to}");
+    }
+}
+
+#[test]
+fn queue_is_not_drained_by_an_implicit_at_most_once_route() {
+    let route = route(QUEUE, "broker = 'nats'", "");
+    assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
+    assert_eq!(route.route.ack_on, AckOn::Receipt);
+    assert_eq!(route.route.timeout, None);
+    assert_eq!(route.overflow, Overflow::Block);
+    assert_eq!(route.dead_letter.to, DeadLetterTo::Store);
+}
+
+#[test]
+fn full_route_leaves_messages_in_their_queue_instead_of_rejecting_them() {
+    let overflow = |from| {
+        route(from, TO_PEER, "overflow = 'reject'")
+            .settings()
+            .overflow
+    };
+    assert_eq!([QUEUE, STREAM].map(overflow), [Overflow::Block; 2]);
+    assert_eq!([CLIENTS, LINK].map(overflow), [Overflow::Reject; 2]);
+}
+
+#[test]
+fn on_unroutable_defaults_by_source_and_is_obeyed() {
+    let temporary =
+        format!("{QUEUE}, declare = {{ exclusive = true }}, bind = {{ exchange = 'x' }}");
+    for (from, to, default) in [
+        (QUEUE, TO_CLIENTS, Unroutable::Retry),
+        (STREAM, TO_CLIENTS, Unroutable::Retry),
+        (LINK, TO_CLIENTS, Unroutable::Retry),
+        (PULL, TO_CLIENTS, Unroutable::Retry),
+        (
+            QUEUE,
+            "weida = '/out', pattern = 'publish'",
+            Unroutable::Retry,
+        ),
+        (MQTT, TO_CLIENTS, Unroutable::Filter),
+        (SUBJECT, TO_CLIENTS, Unroutable::Filter),
+        (&temporary, TO_CLIENTS, Unroutable::Filter),
+        (MQTT, TO_PEER, Unroutable::Retry),
+        (MQTT, TO_EXCHANGE, Unroutable::DeadLetter),
+    ] {
+        assert_eq!(route(from, to, "").on_unroutable, default, "{from}; {to}");
+        for (word, written) in [
+            ("retry", Unroutable::Retry),
+            ("hold", Unroutable::Retry),
+            ("dead-letter", Unroutable::DeadLetter),
+            ("dead", Unroutable::DeadLetter),
+            ("drop", Unroutable::Drop),
+        ] {
+            let route = route(from, to, &format!("on_unroutable = '{word}'"));
+            assert_eq!(route.settings().on_unroutable, written);
+            if written == Unroutable::DeadLetter {
+                assert_eq!(route.dead_letter.to, DeadLetterTo::Store);
+            }
+        }
+    }
+}
+
+#[test]
+fn full_dead_letter_store_pauses_only_a_source_that_keeps_its_messages() {
+    for (from, default) in [
+        (QUEUE, OnFull::Block),
+        (STREAM, OnFull::Block),
+        (CLIENTS, OnFull::Refuse),
+        (LINK, OnFull::Refuse),
+        (MQTT, OnFull::EvictLargestTopic),
+    ] {
+        let on_full = |keys| route(from, TO_PEER, keys).dead_letter.bounds.on_full;
+        assert_eq!(on_full(""), default, "{from}");
+        assert_eq!(on_full("dead_letter.on_full = 'block'"), OnFull::Block);
+    }
+}
+
+/// Each line of the list sets one key to one value, as version 0.2.0 accepted it.
+#[test]
+fn every_key_of_version_0_2_still_loads() {
+    let folder = tempfile::tempdir().unwrap();
+    let input = Input {
+        file: folder.path().join("gateway.toml"),
+        allow_overcommit: true,
+        ..Input::default()
+    };
+    let mut obsolete = 0;
+    for line in include_str!("keys-0.2.txt").lines() {
+        let found = codes(load_text(&input, Some(line.to_owned()), |_| Vec::new()));
+        // A lone key is not a whole configuration, so other findings are expected.
+        let is_refusal = |code: &&str| matches!(*code, "E002" | "E003" | "E004" | "E007" | "E008");
+        assert!(!found.iter().any(is_refusal), "{line}: {found:?}");
+        obsolete += usize::from(found.contains(&"W020"));
+    }
+    assert!(obsolete > 0);
+}
+
+#[test]
+fn obsolete_key_gets_one_warning() {
+    let found = |from: &str, keys| {
+        let found = codes(load_with(&file(from, TO_PEER, keys), &[]));
+        // Not every route needs every grant.
+        let found = found.into_iter().filter(|code| *code != "W010");
+        found.collect::<Vec<_>>()
+    };
+    assert_eq!(found(QUEUE, "retry.budget_ratio = 0.5"), ["W020"]);
+    for from in [QUEUE, STREAM] {
+        assert_eq!(found(&format!("{from}, max_hold = '1h'"), ""), ["W020"]);
+    }
+}

@@ -1,0 +1,257 @@
+//! Two gateways, of which the site pushes to the hub.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use weida_bridge::{Envelope, Outcome, Refusal};
+
+use crate::world::{ANY_PEER, Gate, TestSink, eventually, message, within};
+
+/// Longer than `attempt_timeout` and the backoff of [`site`].
+const OUTAGE: Duration = Duration::from_millis(600);
+
+pub(crate) fn hub_route(name: &str, rest: &str) -> String {
+    format!(
+        r#"
+[[route]]
+name = "{name}"
+from = {{ weida = "/{name}", pattern = "pull" }}
+to = {{ listen = "mqtt" }}
+{rest}
+"#
+    )
+}
+
+pub(crate) fn site_route(hub: &Gate, name: &str, rest: &str) -> String {
+    let url = hub.url(&format!("/{name}"));
+    format!(
+        r##"
+[[route]]
+name = "{name}"
+from = {{ listen = "mqtt", filter = "plant/#" }}
+to = {{ weida = "{url}", pattern = "push" }}
+{rest}
+"##
+    )
+}
+
+async fn hub() -> Gate {
+    Gate::start(&(hub_route("r", "") + ANY_PEER)).await
+}
+
+/// Starts a site with short timers.
+async fn site(hub: &Gate) -> Gate {
+    let timers = r#"attempt_timeout = "50ms"
+retry = { backoff_min = "5ms", backoff_max = "20ms" }"#;
+    Gate::start(&site_route(hub, "r", timers)).await
+}
+
+/// Numbered messages of one topic, whose sizes make later ones overtake earlier ones on the wire.
+pub(crate) fn numbered(count: u32) -> impl Iterator<Item = Envelope> {
+    (0..count).map(|number| {
+        let mut payload = number.to_be_bytes().to_vec();
+        payload.resize([65_536, 4, 20_000, 512][number as usize % 4], 0);
+        message("plant.7", payload)
+    })
+}
+
+fn number(envelope: &Envelope) -> u32 {
+    u32::from_be_bytes(envelope.payload[..4].try_into().unwrap())
+}
+
+pub(crate) async fn expect_in_order(sink: &mut TestSink, count: u32) {
+    for expected in 0..count {
+        assert_eq!(number(&*sink.accept().await), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_destination_behind_the_hub_gets_one_copy() {
+    let hub = hub().await;
+    let site = site(&hub).await;
+    let sent = site.offer("r", numbered(20));
+    eventually("the hub has them", || hub.row("r").received == 20).await;
+    sleep(OUTAGE).await;
+    assert_eq!((site.row("r").in_flight, hub.row("r").received), (20, 20));
+    expect_in_order(&mut hub.sink("r"), 20).await;
+    assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_hub_outlasts_connection_losses_without_rejections() {
+    let hub = hub().await;
+    let mut sink = hub.sink("r");
+    hub.route("r").engine().set_paused(true);
+    let site = site(&hub).await;
+    let sent = site.offer("r", numbered(1));
+    for losses in 0..10 {
+        let is_resent =
+            || site.route("r").stats().redials() >= losses && site.row("r").in_flight == 1;
+        eventually("the resend", is_resent).await;
+        sleep(Duration::from_millis(50)).await;
+        hub.disconnect(site.key);
+    }
+    hub.route("r").engine().set_paused(false);
+    let accept_all = async {
+        loop {
+            sink.accept().await;
+        }
+    };
+    tokio::select! {
+        outcomes = sent => assert_eq!(outcomes, [Outcome::Accepted]),
+        () = accept_all => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_grant_or_route_is_waited_for() {
+    for incomplete in [hub_route("r", ""), hub_route("other", "") + ANY_PEER] {
+        let mut hub = Gate::start(&incomplete).await;
+        let site = site(&hub).await;
+        let sent = site.offer("r", numbered(200));
+        let says_why = || {
+            site.state("r")
+                .1
+                .contains("no route at this path, or no grant")
+        };
+        eventually("the reason", says_why).await;
+        sleep(OUTAGE).await;
+        let row = site.row("r");
+        assert_eq!(row.queued + row.in_flight, 200);
+        hub.reload(&(hub_route("r", "") + ANY_PEER));
+        let mut sink = hub.sink("r");
+        expect_in_order(&mut sink, 200).await;
+        assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
+        assert_eq!(hub.row("r").received, 200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_a_stopping_hub_holds_stay_at_the_site() {
+    let hub = hub().await;
+    let site = site(&hub).await;
+    let _sent = site.offer("r", numbered(20));
+    eventually("the hub has them", || hub.row("r").received == 20).await;
+    hub.cut.cancel();
+    eventually("the refusal", || {
+        site.state("r").1.contains("cannot take messages")
+    })
+    .await;
+    let row = site.row("r");
+    assert_eq!((row.delivered, row.queued + row.in_flight), (0, 20));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_that_the_hub_rejects_holds_up_no_other() {
+    let hub = Gate::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let site = site(&hub).await;
+    let sent = site.offer(
+        "r",
+        [1 << 20, 1025, 1024].map(|bytes| message("plant.7", vec![0; bytes])),
+    );
+    assert_eq!(sink.accept().await.payload.len(), 1024);
+    let too_large = Outcome::Refused(Refusal::TooLarge);
+    assert_eq!(
+        sent.await,
+        [too_large.clone(), too_large, Outcome::Accepted]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn higher_level_than_the_hub_reaches_is_settled_by_its_release() {
+    let hub = hub().await;
+    let mut sink = hub.sink("r");
+    let site = Gate::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
+    for (at_hub, at_site) in [
+        (Outcome::Stored, Outcome::Stored),
+        (Outcome::Receipt, Outcome::Accepted),
+        (Outcome::Filtered, Outcome::Accepted),
+    ] {
+        let sent = site.offer("r", numbered(1));
+        within("a delivery", sink.next()).await.settle(at_hub);
+        assert_eq!(sent.await, [at_site]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn order_is_kept_without_a_round_trip_per_message() {
+    for rest in [
+        "",
+        "ordering = \"total\"",
+        "delivery = \"at-most-once\"\nordering = \"total\"",
+    ] {
+        let hub = hub().await;
+        let site = Gate::start(&site_route(&hub, "r", rest)).await;
+        let _sent = site.offer("r", numbered(200));
+        eventually("all at the hub", || hub.row("r").received == 200).await;
+        expect_in_order(&mut hub.sink("r"), 200).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_copies_keep_their_order_across_connection_losses() {
+    let hub = hub().await;
+    let mut sink = hub.sink("r");
+    let site = site(&hub).await;
+    let receive = async {
+        let mut next = 0;
+        loop {
+            let received = number(&*sink.accept().await);
+            assert!(received <= next, "{received} overtook {next}");
+            if received == next {
+                next += 1;
+                if next % 150 == 0 {
+                    hub.disconnect(site.key);
+                }
+            }
+        }
+    };
+    tokio::select! {
+        outcomes = site.offer("r", numbered(700)) => assert_eq!(outcomes, vec![Outcome::Accepted; 700]),
+        () = receive => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
+    let small = |hops| {
+        hub_route(
+            "r",
+            &format!("buffer = {{ messages = 8 }}\nin_flight = 8\nmax_hops = {hops}"),
+        ) + ANY_PEER
+    };
+    let mut hub = Gate::start(&small(3)).await;
+    let site = site(&hub).await;
+    let sent = site.offer("r", numbered(200));
+    eventually("backpressure", || {
+        hub.route("r").engine().blocked_sources() > 0
+    })
+    .await;
+    hub.reload(&small(4));
+    hub.reload(&small(5));
+    expect_in_order(&mut hub.sink("r"), 200).await;
+    assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
+    assert_eq!(hub.row("r").received, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_route_does_not_stall_its_neighbour() {
+    let hub = Gate::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
+    hub.route("stalled").engine().set_paused(true);
+    let stalled = site_route(&hub, "stalled", "buffer = { bytes = \"64MiB\" }");
+    let site = Gate::start(&(stalled + &site_route(&hub, "r", ""))).await;
+    // More than the flow-control window of a connection.
+    let payload = bytes::Bytes::from(vec![0; 1 << 20]);
+    let _blocked = site.offer(
+        "stalled",
+        (0..24).map(|_| message("plant.1", payload.clone())),
+    );
+    eventually("the stall", || {
+        site.state("stalled").1.contains("has not acknowledged")
+    })
+    .await;
+    let sent = site.offer("r", numbered(20));
+    expect_in_order(&mut hub.sink("r"), 20).await;
+    assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
+}

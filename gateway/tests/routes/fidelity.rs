@@ -1,0 +1,208 @@
+//! Metadata between two gateways, and toward plain peers when it exceeds the frame header.
+
+use futures_util::FutureExt as _;
+use weida::{Acknowledgement, ExtensionValue, TransferMeta};
+use weida_bridge::{DropCause, Envelope, HeaderType, Meta, Outcome, Reply};
+
+use crate::chain::{expect_in_order, hub_route, numbered, site_route};
+use crate::reported::report;
+use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
+
+fn headers(count: usize, value_bytes: usize) -> Meta {
+    let mut headers = Meta::new();
+    for number in 0..count {
+        let kind = [HeaderType::TEXT, HeaderType::from_code(b'I')][number % 2];
+        let value = "7".repeat(value_bytes);
+        headers
+            .push_typed(format!("h{number}"), value, kind)
+            .unwrap();
+    }
+    headers
+}
+
+/// Messages with their weida topics. Only the first fits a frame header.
+fn samples() -> [(String, Envelope); 4] {
+    let long = format!("plant.{}.temp", "x".repeat(1000));
+    let short = || "plant.7.temp".to_owned();
+    [
+        (short(), headers(2, 1)),
+        (long, headers(2, 1)),
+        (short(), headers(100, 1)),
+        (short(), headers(2, 50_000)),
+    ]
+    .map(|(topic, headers)| {
+        let mut envelope = message(&topic, "21.5");
+        envelope.meta = headers;
+        envelope.content_type = Some("text/plain".into());
+        (topic, envelope)
+    })
+}
+
+fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
+    assert_eq!(received.topic.as_str(), topic);
+    assert_eq!(received.payload, sent.payload);
+    assert_eq!(received.content_type, sent.content_type);
+    assert!(received.meta == sent.meta, "the headers differ");
+}
+
+/// Starts a gateway that publishes with route "up", and one that subscribes with route "down".
+async fn publisher_and_subscriber() -> (Gate, Gate) {
+    let publisher = Gate::start(&format!(
+        r##"
+[[route]]
+name = "up"
+from = {{ listen = "mqtt", filter = "plant/#" }}
+to = {{ weida = "/feed", pattern = "publish" }}
+delivery = "at-most-once"
+{ANY_PEER}"##
+    ))
+    .await;
+    let subscriber = Gate::start(&format!(
+        r#"
+[[route]]
+name = "down"
+from = {{ weida = "{}", pattern = "subscribe", filter = "plant.*.#" }}
+to = {{ listen = "mqtt" }}
+delivery = "at-most-once"
+"#,
+        publisher.url("/feed")
+    ))
+    .await;
+    let route = publisher.route("up");
+    eventually("the subscription", || {
+        route.publishers()[0].filter_count() == 1
+    })
+    .await;
+    (publisher, subscriber)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pushed_message_crosses_two_gateways_unchanged() {
+    let hub = Gate::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let site = Gate::start(&site_route(&hub, "r", "")).await;
+    for sample in samples() {
+        let sent = site.offer("r", [sample.1.clone()]);
+        assert_unchanged(&*sink.accept().await, &sample);
+        assert_eq!(sent.await, [Outcome::Accepted]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_it_fits() {
+    let (publisher, subscriber) = publisher_and_subscriber().await;
+    let mut sink = subscriber.sink("down");
+    let peer = Peer::new();
+    let plain = peer.runtime.subscriber(peer.client(&publisher));
+    plain.subscribe("#").await.unwrap();
+    within("connect", plain.connect(&publisher.url("/feed")))
+        .await
+        .unwrap();
+    let route = publisher.route("up");
+    eventually("the subscription", || {
+        route.publishers()[0].filter_count() == 2
+    })
+    .await;
+    for (index, sample) in samples().iter().enumerate().rev() {
+        let (copies, dropped) = if index == 0 { (2, 0) } else { (1, 1) };
+        let outcome = publisher.send("up", sample.1.clone()).await;
+        assert_eq!(outcome, Outcome::Fanned { copies, dropped });
+        assert_unchanged(&*sink.accept().await, sample);
+    }
+    let copy = within("the copy", plain.recv()).await.unwrap();
+    assert_eq!(copy.collect(1 << 20).await.unwrap(), b"21.5");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn published_messages_keep_their_order_between_gateways() {
+    let (publisher, subscriber) = publisher_and_subscriber().await;
+    publisher.offer("up", numbered(200)).await;
+    expect_in_order(&mut subscriber.sink("down"), 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_and_reply_cross_two_gateways_unchanged() {
+    let hub = Gate::start(&format!(
+        r#"
+[[route]]
+name = "r"
+from = {{ weida = "/r", pattern = "reply" }}
+to = {{ listen = "mqtt", reply = "response-topic" }}
+delivery = "at-most-once"
+{ANY_PEER}"#
+    ))
+    .await;
+    let mut sink = hub.sink("r");
+    let route = site_route(&hub, "r", "delivery = \"at-most-once\"");
+    let site = Gate::start(&route.replace("push", "request")).await;
+    site.reached("r").await;
+    for sample in samples() {
+        let answer = async {
+            let request = within("the request", sink.next()).await;
+            assert_unchanged(&request.envelope, &sample);
+            request.settle(Outcome::Reply(Box::new(Reply {
+                payload: "22".into(),
+                meta: sample.1.meta.clone(),
+                ..Reply::default()
+            })));
+        };
+        let (outcome, ()) = tokio::join!(site.send("r", sample.1.clone()), answer);
+        let Outcome::Reply(reply) = outcome else {
+            panic!("{outcome:?}");
+        };
+        assert_eq!(reply.payload, "22");
+        assert!(reply.meta == sample.1.meta, "the headers differ");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
+    let peer = Peer::new();
+    let puller = peer.listener.puller("/in").unwrap();
+    let binding = peer.bind(0).await;
+    let gate = Gate::start(&format!(
+        r##"
+[[route]]
+name = "up"
+from = {{ listen = "mqtt", filter = "plant/#" }}
+to = {{ weida = "{}", pattern = "push" }}
+"##,
+        peer.url(&binding, "/in")
+    ))
+    .await;
+    let sent = gate.offer("up", samples().map(|sample| sample.1));
+    let transfer = within("the push", puller.recv()).await.unwrap();
+    report(transfer, Acknowledgement::Accepted, None).await;
+    let causes = [
+        DropCause::NameTooLong,
+        DropCause::MetaTooLarge,
+        DropCause::MetaTooLarge,
+    ];
+    let outcomes = sent.await;
+    assert_eq!(outcomes[0], Outcome::Accepted);
+    assert_eq!(outcomes[1..], causes.map(Outcome::Dropped));
+    assert!(gate.state("up").1.contains("only a current gateway"));
+    assert!(puller.recv().now_or_never().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_wrapped_message_is_not_delivered() {
+    let hub = Gate::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let peer = Peer::new();
+    let pusher = peer.runtime.pusher(peer.client(&hub));
+    within("connect", pusher.connect(&hub.url("/r")))
+        .await
+        .unwrap();
+    let valid = b"\0\0\0\x01t\0\0\0\0\0\0\0\0\0payload";
+    let endless = b"\0\0\0\x01t\0\0\0\0\0\xff\xff\xff\xff";
+    for (version, bytes) in [(2, &valid[..]), (1, &valid[..12]), (1, endless), (1, valid)] {
+        let meta = TransferMeta::default().with_extension(72, &ExtensionValue::from(version));
+        pusher.send_with(meta.unwrap(), bytes).await.unwrap();
+    }
+    assert_eq!(sink.accept().await.payload, "payload");
+    eventually("the count", || {
+        hub.row("r").dropped.of(DropCause::BadPayload) == 3
+    })
+    .await;
+}
