@@ -501,7 +501,9 @@ impl Ends {
             }
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
-            shared.core.reconfigure(self.epoch(), settings.clone(), sink, now);
+            shared
+                .core
+                .reconfigure(self.epoch(), settings.clone(), sink, now);
             let previous = shared.sink.take().map(|(waker, _)| waker);
             [previous, shared.next_sink.take()]
         });

@@ -76,11 +76,10 @@ pub mod topic;
 
 pub use backoff::{Backoff, Reconnect};
 pub use claim::Claim;
-pub use envelope::{
-    Envelope, GatewayId, GivenUp, Meta, MetaError, Principal, SessionRef, Trace, Via,
-    ViaError,
-};
 pub use engine::{ConnectionState, Counters, Engine};
+pub use envelope::{
+    Envelope, GatewayId, GivenUp, Meta, MetaError, Principal, SessionRef, Trace, Via, ViaError,
+};
 pub use fabric::{BoxFuture, Fabric, FabricError};
 pub use headers::HeaderType;
 #[cfg(feature = "test-util")]

@@ -287,7 +287,10 @@ impl RouteStore for MemoryRouteStore {
         let rows = lock(&self.rows);
         let found: Vec<_> = match wanted {
             Rows::Range(range, limit) => rows.range(range).take(limit).collect(),
-            Rows::List(seqs) => seqs.iter().filter_map(|seq| rows.get_key_value(seq)).collect(),
+            Rows::List(seqs) => seqs
+                .iter()
+                .filter_map(|seq| rows.get_key_value(seq))
+                .collect(),
         };
         let found = found.into_iter().map(|(seq, envelope)| SpoolRow {
             seq: *seq,

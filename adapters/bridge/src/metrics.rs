@@ -378,7 +378,7 @@ mod tests {
             "route_received_total(route) route_received_bytes_total(route) route_delivered_total(route) \
              route_delivered_bytes_total(route) route_filtered_total(route) route_dropped_total(route,cause) \
              route_dead_lettered_total(route,cause) route_expired_total(route) route_retries_total(route,cause) \
-             route_retry_budget_exhausted_total(route) route_duplicates_possible_total(route) \
+             route_requeued_total(route) route_duplicates_possible_total(route) \
              route_duplicates_suppressed_total(route) route_indeterminate_total(route) \
              route_copies_dropped_total(route,cause) route_in_flight(route) route_queued(route) \
              route_queued_bytes(route) route_spooled_bytes(route) route_dead_letters(route) \
@@ -413,7 +413,9 @@ mod tests {
         let values: Vec<_> = RouteState::ALL.iter().map(|state| state.as_str()).collect();
         assert_eq!(
             values,
-            ["flowing", "idle", "blocked", "retrying", "paused", "broken", "failing"]
+            [
+                "flowing", "idle", "blocked", "retrying", "paused", "broken", "failing"
+            ]
         );
     }
 

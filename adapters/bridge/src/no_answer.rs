@@ -30,7 +30,9 @@ impl NoAnswer {
             Outcome::Refused(Refusal::TooLarge) | Outcome::Dropped(DropCause::TooLarge) => {
                 Self::TooLarge
             }
-            Outcome::Dropped(DropCause::Expired) | Outcome::Expired | Outcome::Unavailable => Self::NoReply,
+            Outcome::Dropped(DropCause::Expired) | Outcome::Expired | Outcome::Unavailable => {
+                Self::NoReply
+            }
             // What is kept aside may yet be delivered by an operator: asking again would be asking twice.
             Outcome::Refused(_)
             | Outcome::Dropped(_)

@@ -163,7 +163,8 @@ impl Route {
     /// Returns the start of a message's destination name that the message cannot influence.
     #[must_use]
     pub fn literal_prefix(&self, envelope: &Envelope) -> String {
-        let prefix = self.with_captures(envelope, |captures| Ok(self.topic.literal_prefix(captures)));
+        let prefix =
+            self.with_captures(envelope, |captures| Ok(self.topic.literal_prefix(captures)));
         prefix.unwrap_or_default()
     }
 
@@ -453,7 +454,9 @@ mod tests {
 
     fn name(route: &Route, topic: Topic) -> String {
         let envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());
-        route.destination_name(&envelope, &ReservedNames::NONE).unwrap()
+        route
+            .destination_name(&envelope, &ReservedNames::NONE)
+            .unwrap()
     }
 
     fn route(from: &'static Space, filter: &str, template: &str, to: &Space) -> Route {

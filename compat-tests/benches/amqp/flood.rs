@@ -34,7 +34,9 @@ pub(crate) enum Library {
 
 /// A gateway that pushes to `url` what clients send to its address `bench`, and where it listens for them.
 pub(crate) async fn listening(url: &str, largest: &str) -> (Gateway, SocketAddr) {
-    let onward = format!("to = {{ weida = \"{url}\", pattern = \"push\" }}\nin_flight = {WINDOW}");
+    let onward = format!(
+        "to = {{ weida = \"{url}\", pattern = \"push\" }}\nack_on = \"receipt\"\nin_flight = {WINDOW}"
+    );
     routed(&onward, largest).await
 }
 

@@ -45,7 +45,8 @@ pub(crate) async fn into_weida(broker: &Broker, length: Length) -> Result<f64, S
     let route = format!(
         r#"
 from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
-to = {{ weida = "{url}", pattern = "push" }}"#
+to = {{ weida = "{url}", pattern = "push" }}
+ack_on = "receipt""#
     );
     let gateway = Gateway::start(&broker.joined(&route)).await;
     let rate = ends::growth(&receiver.arrived, length).await;

@@ -81,7 +81,8 @@ pub(crate) async fn into_weida(length: Length) -> Result<f64, String> {
     let route = format!(
         r#"
 from = {{ broker = "n", stream = "BENCH", consumer = "weida", provision = "ensure" }}
-to = {{ weida = "{url}", pattern = "push" }}"#
+to = {{ weida = "{url}", pattern = "push" }}
+ack_on = "receipt""#
     );
     let gateway = Gateway::start(&ends::joined(&server, &route)).await;
     let rate = ends::growth(async || receiver.arrived.get(), length).await;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::{Process, Ready, Signal, bin};
 
 use crate::raw_mqtt::{Client, puback, publish};
 use crate::world::{Gateway, PATIENCE, common, ended};
@@ -118,7 +118,7 @@ async fn d4a_a_pusher_is_told_by_the_gateway() {
 
 /// Stops a hub with SIGTERM, and starts it at the same address with a grant for every peer.
 async fn restart(mut hub_process: Gateway, folder: &Path) -> Gateway {
-    hub_process.process.terminate().unwrap();
+    hub_process.process.signal(Signal::Term).unwrap();
     ended(&mut hub_process, PATIENCE).await;
     let bind = hub_process.weida.split_once('@').unwrap().1;
     Gateway::run_in(folder.to_owned(), &hub(bind, "peer:*")).await
@@ -154,7 +154,7 @@ async fn messages_that_the_hub_holds_survive_its_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_messages_stay_in_the_spool_while_the_hub_refuses_the_key() {
+async fn stored_messages_that_the_hub_refuses_are_dead_letters() {
     let folder = tempfile::tempdir().unwrap();
     let other_key = format!("peer:sha256:{}", "0".repeat(64));
     let far = Gateway::run_in(folder.path().to_owned(), &hub("127.0.0.1:0", &other_key)).await;
@@ -167,9 +167,8 @@ async fn stored_messages_stay_in_the_spool_while_the_hub_refuses_the_key() {
             .await;
         publisher.hears(&puback(number.into())).await;
     }
-    let blocked = r#"weida_gateway_route_state{route="up",state="blocked"}"#;
-    near.metric_reaches(blocked, 1.0).await;
-    receive_five(&restart(far, folder.path()).await).await;
+    let dead = r#"weida_gateway_route_dead_lettered_total{route="up",cause="not_authorized"}"#;
+    near.metric_reaches(dead, 5.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,15 @@ use std::sync::{Arc, Mutex};
 use tokio::task::JoinSet;
 use weida::{ClientTrust, Fingerprint, Identity, Runtime, RuntimeConfig, ServerTls};
 
+/// Reports a payload of `bytes` as accepted, if its sender ordered a report.
+pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
+    if let Some(mut reporter) = reporter {
+        let accepted = weida::Acknowledgement::Accepted.into();
+        reporter.report(accepted, bytes as u64).await.unwrap();
+        reporter.finish().await.unwrap();
+    }
+}
+
 /// A weida peer that counts what it gets.
 pub(crate) struct Peer {
     seen: Arc<Mutex<BTreeMap<u32, u32>>>,
@@ -40,11 +49,13 @@ impl Peer {
         reading.spawn(async move {
             while let Ok(transfer) = puller.recv().await {
                 assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.count"));
+                let reporter = transfer.reporter();
                 // A transfer that was cut is not a message.
                 if let Ok(body) = transfer.collect(64).await {
                     let number = std::str::from_utf8(&body).unwrap().parse().unwrap();
                     ordered.lock().unwrap().push(number);
                     *counted.lock().unwrap().entry(number).or_default() += 1;
+                    report_accepted(reporter, body.len()).await;
                 }
             }
         });

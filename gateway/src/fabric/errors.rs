@@ -8,6 +8,7 @@ pub(super) const TOO_LARGE: u64 = 64;
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;
 const EXPIRED: u64 = 67;
+pub(super) const NOT_AUTHORIZED: u64 = 68;
 
 /// A failed attempt to send a message.
 #[derive(Debug, PartialEq)]
@@ -50,8 +51,10 @@ impl Failure {
         match code {
             codes::SHUTDOWN => Self::Draining,
             codes::REJECTED => Self::refused(Refusal::Rejected, "the peer rejected the message"),
-            codes::UNKNOWN_ENDPOINT => unavailable(
-                "the peer has no route at this path, or no grant for this gateway's key",
+            codes::UNKNOWN_ENDPOINT => unavailable("the peer has no route at this path"),
+            NOT_AUTHORIZED => Self::refused(
+                Refusal::NotAuthorized,
+                "the peer has no grant that lets this gateway's key publish to this path",
             ),
             codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),
             TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),

@@ -104,26 +104,33 @@ async fn paused_hub_outlasts_connection_losses_without_rejections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_grant_or_route_is_waited_for() {
-    for incomplete in [hub_route("r", ""), hub_route("other", "") + ANY_PEER] {
-        let mut hub = Gate::start(&incomplete).await;
-        let site = site(&hub).await;
-        let sent = site.offer("r", numbered(200));
-        let says_why = || {
-            site.state("r")
-                .1
-                .contains("no route at this path, or no grant")
-        };
-        eventually("the reason", says_why).await;
-        sleep(OUTAGE).await;
-        let row = site.row("r");
-        assert_eq!(row.queued + row.in_flight, 200);
-        hub.reload(&(hub_route("r", "") + ANY_PEER));
-        let mut sink = hub.sink("r");
-        expect_in_order(&mut sink, 200).await;
-        assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
-        assert_eq!(hub.row("r").received, 200);
-    }
+async fn missing_route_is_waited_for() {
+    let mut hub = Gate::start(&(hub_route("other", "") + ANY_PEER)).await;
+    let site = site(&hub).await;
+    let sent = site.offer("r", numbered(200));
+    let says_why = || site.state("r").1.contains("no route at this path");
+    eventually("the reason", says_why).await;
+    sleep(OUTAGE).await;
+    let row = site.row("r");
+    assert_eq!(row.queued + row.in_flight, 200);
+    hub.reload(&(hub_route("r", "") + ANY_PEER));
+    expect_in_order(&mut hub.sink("r"), 200).await;
+    assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
+    assert_eq!(hub.row("r").received, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_grant_rejects_messages_until_it_is_added() {
+    let mut hub = Gate::start(&hub_route("r", "")).await;
+    let mut sink = hub.sink("r");
+    let site = site(&hub).await;
+    let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
+    assert_eq!(site.offer("r", numbered(20)).await, denied);
+    assert!(site.state("r").1.contains("no grant"));
+    hub.reload(&(hub_route("r", "") + ANY_PEER));
+    let sent = site.offer("r", numbered(20));
+    expect_in_order(&mut sink, 20).await;
+    assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -87,14 +87,16 @@ async fn silent_peer_is_named_in_the_state_and_gets_one_copy() {
 
 /// A gateway of version 0.2 ends its reports like this when it shuts down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_report_is_resent_only_after_the_connection_ends() {
+async fn incomplete_report_causes_one_resend_on_its_connection() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
     let gate = Gate::start(&push_route(&peer.url(&binding, "/in"), "")).await;
     let sent = gate.offer("up", [message("plant.7", "21.5")]);
     let next = async || within("the push", puller.recv()).await.unwrap();
-    report(next().await, Acknowledgement::Accepted, Some(3)).await;
+    for _ in 0..2 {
+        report(next().await, Acknowledgement::Accepted, Some(3)).await;
+    }
     let copy = tokio::time::timeout(Duration::from_millis(500), puller.recv());
     assert!(copy.await.is_err());
     binding.disconnect(gate.key);

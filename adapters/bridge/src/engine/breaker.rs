@@ -55,7 +55,12 @@ impl CircuitBreaker {
                 }
             }
             (State::Closed { .. } | State::HalfOpen { .. }, true) => open,
-            (State::HalfOpen { remaining: left @ 2.. }, false) => State::HalfOpen {
+            (
+                State::HalfOpen {
+                    remaining: left @ 2..,
+                },
+                false,
+            ) => State::HalfOpen {
                 remaining: left - 1,
             },
             (State::Closed { .. } | State::HalfOpen { .. }, false) => State::Closed { failures: 0 },

@@ -38,6 +38,8 @@ impl RateLimiter {
         let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let even = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
         *next = Some(even + self.interval);
-        now + even.saturating_duration_since(now).saturating_sub(self.burst)
+        now + even
+            .saturating_duration_since(now)
+            .saturating_sub(self.burst)
     }
 }

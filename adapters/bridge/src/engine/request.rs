@@ -62,7 +62,11 @@ pub(super) fn service(
         .service_fn(move |request| attempt(engine.clone(), request));
     // `oneshot` puts the wait for the concurrency limit inside the timeout.
     let waits = service_fn(move |request| attempts.clone().oneshot(request));
-    BoxCloneSyncService::new(ServiceBuilder::new().timeout(settings.timeout).service(waits))
+    BoxCloneSyncService::new(
+        ServiceBuilder::new()
+            .timeout(settings.timeout)
+            .service(waits),
+    )
 }
 
 #[derive(Clone)]
@@ -95,7 +99,10 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
             Class::Delivered | Class::Removed | Class::NoSubscriber | Class::Rejected(_) => false,
         };
         again.then(|| {
-            self.engine.lock().core.count_request_retry(class, result.is_err());
+            self.engine
+                .lock()
+                .core
+                .count_request_retry(class, result.is_err());
             let wait = self.backoff.0;
             self.backoff.0 = wait.saturating_mul(2).min(self.backoff.1);
             sleep(wait)
@@ -138,7 +145,9 @@ impl Attempt {
     fn poll(&self, cx: &Context<'_>) -> Poll<Outcome> {
         let mut shared = self.engine.lock();
         let mut acks = Vec::new();
-        shared.core.poll_source(self.id.0, &mut acks, &mut Vec::new());
+        shared
+            .core
+            .poll_source(self.id.0, &mut acks, &mut Vec::new());
         if let Some(ack) = acks.pop() {
             return Poll::Ready(ack.outcome);
         }
@@ -201,7 +210,8 @@ impl OpenRequests {
         };
         self.calls().push(Box::pin(async move {
             let envelope = Arc::clone(&open.offer.envelope);
-            let at_most_once = envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
+            let at_most_once =
+                envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
             let mut attempts = 0;
             let outcome = match (verdict, service) {
                 (Some(verdict), _) => verdict.0,

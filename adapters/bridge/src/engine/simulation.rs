@@ -37,6 +37,7 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
         Some(seed) => seed..seed + 1,
         None => 0..variable("WEIDA_SEEDS").unwrap_or(DEFAULT_SEEDS),
     };
+    let mut failures = Vec::new();
     for seed in seeds {
         if seed > 0 && seed % 50_000 == 0 {
             eprintln!("{seed} seeds passed");
@@ -44,24 +45,44 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
         let result = std::panic::catch_unwind(|| simulate(seed, None));
         let result = result.unwrap_or_else(|_| panic!("panic; replay with WEIDA_SEED={seed}"));
         if let Err(violation) = result {
-            panic!("{violation:?}; replay with WEIDA_SEED={seed}");
+            failures.push(format!("{violation:?}; replay with WEIDA_SEED={seed}"));
+        }
+        if failures.len() == 10 {
+            break;
         }
     }
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[test]
 fn simulation_detects_planted_faults() {
     type IsExpected = fn(&Violation) -> bool;
     let faults: [(Fault, IsExpected); 6] = [
-        (Fault::NoSubscriberCountsAsDelivered, |v| matches!(v, Violation::Lost(_))),
-        (Fault::AppendIsNotSynced, |v| matches!(v, Violation::Lost(_))),
-        (Fault::SpoolIsReadBackwards, |v| matches!(v, Violation::OutOfOrder(..))),
-        (Fault::SlowDeliveryIsResent, |v| matches!(v, Violation::Duplicate(_))),
-        (Fault::FullQueueCountsAsRejection, |v| matches!(v, Violation::DeadLetter(..))),
-        (Fault::WaitingKeyIsNeverParked, |v| matches!(v, Violation::Stalled(_))),
+        (Fault::NoSubscriberCountsAsDelivered, |v| {
+            matches!(v, Violation::Lost(_))
+        }),
+        (Fault::AppendIsNotSynced, |v| {
+            matches!(v, Violation::Lost(_))
+        }),
+        (Fault::SpoolIsReadBackwards, |v| {
+            matches!(v, Violation::OutOfOrder(..))
+        }),
+        (Fault::SlowDeliveryIsResent, |v| {
+            matches!(v, Violation::Duplicate(_))
+        }),
+        (Fault::FullQueueCountsAsRejection, |v| {
+            matches!(v, Violation::DeadLetter(..))
+        }),
+        (Fault::WaitingKeyIsNeverParked, |v| {
+            matches!(v, Violation::Stalled(_))
+        }),
     ];
     for (fault, is_expected) in faults {
-        let mut violations = (0..DEFAULT_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
-        assert!(violations.any(|violation| is_expected(&violation)), "{fault:?} was not detected");
+        let mut violations =
+            (0..DEFAULT_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
+        assert!(
+            violations.any(|violation| is_expected(&violation)),
+            "{fault:?} was not detected"
+        );
     }
 }

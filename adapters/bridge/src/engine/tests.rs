@@ -26,13 +26,20 @@ struct Route {
 }
 
 fn message(topic: &str, number: u8) -> Envelope {
-    let mut envelope = Envelope::new(Topic::new(&WEIDA, topic), vec![number].into(), Instant::now());
+    let mut envelope = Envelope::new(
+        Topic::new(&WEIDA, topic),
+        vec![number].into(),
+        Instant::now(),
+    );
     envelope.redeliverable = true;
     envelope
 }
 
 fn numbers(deliveries: &[Delivery]) -> Vec<u8> {
-    deliveries.iter().map(|delivery| delivery.envelope.payload[0]).collect()
+    deliveries
+        .iter()
+        .map(|delivery| delivery.envelope.payload[0])
+        .collect()
 }
 
 fn down() -> ConnectionState {
@@ -72,12 +79,17 @@ impl Route {
     }
 
     fn send(&mut self, topic: &str, numbers: impl IntoIterator<Item = u8>) {
-        numbers.into_iter().for_each(|number| self.push(message(topic, number)));
+        numbers
+            .into_iter()
+            .for_each(|number| self.push(message(topic, number)));
     }
 
     /// Lets the driver run, and returns the new acknowledgements.
     async fn acks(&mut self) -> Vec<(u64, AckAction, Outcome)> {
-        while timeout(SECOND / 1000, self.source.acks(&mut self.acks)).await.is_ok() {}
+        while timeout(SECOND / 1000, self.source.acks(&mut self.acks))
+            .await
+            .is_ok()
+        {}
         let acks = self.acks.drain(..);
         acks.map(|ack| (ack.tag, ack.action, ack.outcome)).collect()
     }
@@ -96,7 +108,9 @@ impl Route {
     /// Answers the next batch, and returns its numbers.
     async fn answer(&mut self, outcome: Outcome) -> Vec<u8> {
         let deliveries = self.take().await;
-        let results = deliveries.iter().map(|delivery| (delivery.id, outcome.clone()));
+        let results = deliveries
+            .iter()
+            .map(|delivery| (delivery.id, outcome.clone()));
         self.sink.complete(results);
         numbers(&deliveries)
     }
@@ -116,7 +130,9 @@ impl Route {
 
     fn letters(&self) -> Vec<(u8, DropCause)> {
         let letters = self.store.dead_letters().into_iter();
-        letters.map(|letter| (letter.envelope.payload[0], letter.cause)).collect()
+        letters
+            .map(|letter| (letter.envelope.payload[0], letter.cause))
+            .collect()
     }
 }
 
@@ -126,7 +142,13 @@ fn holds_two(overflow: Overflow) -> Route {
 
 #[tokio::test(start_paused = true)]
 async fn full_route_follows_its_overflow_policy() {
-    let dropped = |tag| (tag, AckAction::Acknowledge, Outcome::Dropped(DropCause::QueueFull));
+    let dropped = |tag| {
+        (
+            tag,
+            AckAction::Acknowledge,
+            Outcome::Dropped(DropCause::QueueFull),
+        )
+    };
     let refused = (3, AckAction::Reject, Outcome::Refused(Refusal::QueueFull));
     for (overflow, acks, delivered) in [
         (Overflow::Block, vec![], vec![1, 2, 3]),
@@ -148,7 +170,10 @@ async fn blocked_sources_take_turns() {
     let mut other = route.source.fork();
     (11..=12).for_each(|number| other.push(None, message("b", number)));
     assert!(other.acks(&mut Vec::new()).now_or_never().is_none());
-    assert_eq!((route.source.backlog(), route.state()), (3, RouteState::Blocked));
+    assert_eq!(
+        (route.source.backlog(), route.state()),
+        (3, RouteState::Blocked)
+    );
     assert_eq!(route.accept_all().await, [1, 2, 3, 11, 4, 12, 5]);
 }
 
@@ -174,7 +199,9 @@ async fn unavailable_destination_is_retried_for_ever_and_blocks_no_other_key() {
     for _ in 0..100 {
         let probe = route.take().await;
         assert_eq!((numbers(&probe), probe[0].attempt), (vec![1], 0));
-        route.sink.fail(probe[0].id, Outcome::Unavailable, "queue `q` is full");
+        route
+            .sink
+            .fail(probe[0].id, Outcome::Unavailable, "queue `q` is full");
     }
     let status = route.engine.status(Instant::now());
     assert_eq!(status.reason.as_deref(), Some("queue `q` is full"));
@@ -196,6 +223,7 @@ async fn poison_message_is_isolated_and_dead_lettered() {
     assert_eq!(route.state(), RouteState::Failing);
     assert_eq!(route.accept_all().await, [3]);
     assert_eq!(route.letters(), [(2, DropCause::AttemptsExhausted)]);
+    sleep(SECOND * 60).await;
     assert_eq!(route.state(), RouteState::Idle);
 }
 
@@ -205,7 +233,10 @@ async fn at_most_once_message_is_not_resent_after_it_may_have_arrived() {
     route.send("a", [1]);
     assert_eq!(route.answer(Outcome::Unavailable).await, [1]);
     assert_eq!(route.answer(Outcome::Indeterminate).await, [1]);
-    assert_eq!(route.acks().await, [(1, AckAction::Acknowledge, Outcome::Indeterminate)]);
+    assert_eq!(
+        route.acks().await,
+        [(1, AckAction::Acknowledge, Outcome::Indeterminate)]
+    );
     assert!(route.take().await.is_empty());
 }
 
@@ -219,10 +250,17 @@ async fn message_without_a_subscriber_follows_on_unroutable() {
     ] {
         let mut route = Route::new(|s| s.on_unroutable = policy);
         route.send("a", [1]);
-        route.answer(Outcome::Dropped(DropCause::NoSubscriber)).await;
+        route
+            .answer(Outcome::Dropped(DropCause::NoSubscriber))
+            .await;
         route.accept_all().await;
         let c = route.engine.counters();
-        let counted = [c.delivered, c.filtered, c.dropped.total(), c.dead_lettered.total()];
+        let counted = [
+            c.delivered,
+            c.filtered,
+            c.dropped.total(),
+            c.dead_lettered.total(),
+        ];
         assert_eq!(counted, expected, "{policy:?}");
     }
 }
@@ -235,13 +273,21 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
     route.send("present", [3]);
     route.sink.set_has_consumers(false);
     for _ in 0..20 {
-        assert_eq!(route.answer(Outcome::Dropped(DropCause::NoSubscriber)).await, [1]);
+        assert_eq!(
+            route
+                .answer(Outcome::Dropped(DropCause::NoSubscriber))
+                .await,
+            [1]
+        );
     }
     route.sink.set_has_consumers(true);
     sleep(SECOND).await;
     route.store.set_full(false);
     sleep(SECOND).await;
-    assert_eq!(route.letters(), [1, 2].map(|number| (number, DropCause::Unroutable)));
+    assert_eq!(
+        route.letters(),
+        [1, 2].map(|number| (number, DropCause::Unroutable))
+    );
     assert_eq!(route.accept_all().await, [3]);
 }
 
@@ -253,7 +299,10 @@ async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
         route.send("a", [1]);
         route.answer(Outcome::Refused(Refusal::TooLarge)).await;
         let refused = (1, AckAction::Reject, Outcome::Dropped(DropCause::StoreFull));
-        assert_eq!(route.acks().await, Vec::from_iter(refuses.then_some(refused)));
+        assert_eq!(
+            route.acks().await,
+            Vec::from_iter(refuses.then_some(refused))
+        );
         route.send("a", [2]);
         assert_eq!(route.source.backlog(), usize::from(!refuses));
         route.store.set_full(false);
@@ -264,11 +313,15 @@ async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
 
 #[tokio::test(start_paused = true)]
 async fn stopped_route_retries_its_message_first_when_resumed() {
-    let mut route = Route::new(|s| (s.dead_letter, s.ordering) = (DeadLetterTarget::Stop, Ordering::Total));
+    let mut route =
+        Route::new(|s| (s.dead_letter, s.ordering) = (DeadLetterTarget::Stop, Ordering::Total));
     route.send("a", 1..=2);
     assert_eq!(route.answer(Outcome::Refused(Refusal::Rejected)).await, [1]);
     assert!(route.take().await.is_empty());
-    assert_eq!((route.state(), route.acks().await), (RouteState::Broken, vec![]));
+    assert_eq!(
+        (route.state(), route.acks().await),
+        (RouteState::Broken, vec![])
+    );
     route.engine.resume();
     assert_eq!(route.accept_all().await, [1, 2]);
 }
@@ -283,7 +336,10 @@ async fn timeout_stands_still_during_an_outage_but_expiry_does_not() {
         ..message("a", 2)
     });
     sleep(SECOND * 60).await;
-    assert_eq!(route.acks().await, [(2, AckAction::Reject, Outcome::Expired)]);
+    assert_eq!(
+        route.acks().await,
+        [(2, AckAction::Reject, Outcome::Expired)]
+    );
     route.sink.set_state(ConnectionState::Connected);
     let started = Instant::now();
     while !route.answer(Outcome::Unavailable).await.is_empty() {
@@ -308,8 +364,18 @@ async fn flapping_destination_suspends_its_source_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_route_returns_its_messages_and_keeps_a_probe() {
+async fn stalled_route_spools_what_it_holds() {
     let mut route = Route::new(|_| {});
+    route.send("a", 1..=3);
+    sleep(SECOND * 16 * 60).await;
+    let stored = [1, 2, 3].map(|tag| (tag, AckAction::Acknowledge, Outcome::Stored));
+    assert_eq!(route.acks().await, stored);
+    assert_eq!(route.accept_all().await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_route_without_a_spool_returns_its_messages_and_keeps_a_probe() {
+    let mut route = Route::new(|s| s.can_spool = false);
     route.send("a", 1..=3);
     while !route.source.is_suspended() {
         route.answer(Outcome::Unavailable).await;
@@ -342,7 +408,10 @@ async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
     let mut route = holds_two(Overflow::Spill);
     route.store.set_full(true);
     route.send("a", 1..=6);
-    assert_eq!((route.acks().await, route.state()), (vec![], RouteState::Blocked));
+    assert_eq!(
+        (route.acks().await, route.state()),
+        (vec![], RouteState::Blocked)
+    );
     assert_eq!(route.accept_all().await, [1, 2, 3, 4, 5, 6]);
 }
 
@@ -363,17 +432,30 @@ async fn shutdown_spools_what_its_source_would_not_redeliver() {
     let mut route = Route::new(|_| {});
     route.sink.set_state(down());
     route.send("a", [1]);
-    route.source.push(None, Envelope {
-        redeliverable: false,
-        ..message("b", 2)
-    });
+    route.source.push(
+        None,
+        Envelope {
+            redeliverable: false,
+            ..message("b", 2)
+        },
+    );
     route.acks().await;
     route.engine.drain();
     sleep(SECOND).await;
     route.engine.close();
-    assert_eq!(route.acks().await, [(1, AckAction::Requeue, Outcome::Unavailable)]);
+    assert_eq!(
+        route.acks().await,
+        [(1, AckAction::Requeue, Outcome::Unavailable)]
+    );
     let counters = route.engine.counters();
-    assert_eq!((counters.requeued, counters.spooled, counters.dropped.total()), (1, 1, 0));
+    assert_eq!(
+        (
+            counters.requeued,
+            counters.spooled,
+            counters.dropped.total()
+        ),
+        (1, 1, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -383,7 +465,10 @@ async fn new_sink_starts_after_the_old_one_has_finished() {
     let sent = route.take().await;
     route.send("a", [3]);
     drop(route.engine.prepare(RouteSettings::default()).sink());
-    assert!(route.sink.is_pending(sent[0].id), "an unused configuration changes nothing");
+    assert!(
+        route.sink.is_pending(sent[0].id),
+        "an unused configuration changes nothing"
+    );
 
     let ends = route.engine.prepare(RouteSettings::default());
     ends.activate();
@@ -399,7 +484,10 @@ async fn new_sink_starts_after_the_old_one_has_finished() {
 
 #[tokio::test(start_paused = true)]
 async fn explicit_ordering_sends_one_at_a_time_to_a_sink_that_reorders() {
-    for (ordering, first) in [(Ordering::None, vec![1, 2, 3]), (Ordering::PerKey, vec![1, 3])] {
+    for (ordering, first) in [
+        (Ordering::None, vec![1, 2, 3]),
+        (Ordering::PerKey, vec![1, 3]),
+    ] {
         let mut route = Route::new(|s| s.ordering = ordering);
         route.sink.set_preserves_order(false);
         route.send("a", 1..=2);
@@ -426,7 +514,10 @@ async fn routes_of_a_tenant_share_its_rate() {
     };
     let own = |s: &mut RouteSettings| s.rate = Some(rate);
     let tenant = |s: &mut RouteSettings| s.tenant_rate = Some(Arc::clone(&shared));
-    assert_eq!(tokio::join!(run(&own), run(&tenant), run(&tenant)), (2, 4, 4));
+    assert_eq!(
+        tokio::join!(run(&own), run(&tenant), run(&tenant)),
+        (2, 4, 4)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -477,7 +568,10 @@ async fn panic_returns_the_messages_and_the_route_goes_on() {
     let mut route = Route::new(|_| {});
     route.send("a", [1]);
     route.engine.update(|_, _| panic!("a planted bug"));
-    assert_eq!(route.acks().await, [(1, AckAction::Requeue, Outcome::Unavailable)]);
+    assert_eq!(
+        route.acks().await,
+        [(1, AckAction::Requeue, Outcome::Unavailable)]
+    );
     route.send("a", [2]);
     assert_eq!(route.accept_all().await, [2]);
 }
@@ -500,9 +594,19 @@ async fn request_times_out_whether_it_was_sent_or_still_waiting() {
     assert_eq!(numbers(&route.take().await), [1]);
     sleep(SECOND * 10).await;
     let outcomes: Vec<_> = route.acks().await.into_iter().map(|ack| ack.2).collect();
-    assert_eq!(outcomes, [Outcome::Indeterminate, Outcome::Dropped(DropCause::Expired)]);
+    assert_eq!(
+        outcomes,
+        [Outcome::Indeterminate, Outcome::Dropped(DropCause::Expired)]
+    );
     let counters = route.engine.counters();
-    assert_eq!((counters.received, counters.dropped.total(), counters.difference()), (2, 2, 0));
+    assert_eq!(
+        (
+            counters.received,
+            counters.dropped.total(),
+            counters.difference()
+        ),
+        (2, 2, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -519,5 +623,8 @@ async fn idempotent_request_is_retried_and_counted_once() {
     assert_eq!(route.answer(reply.clone()).await, [1]);
     assert_eq!(route.acks().await, [(1, AckAction::Acknowledge, reply)]);
     let counters = route.engine.counters();
-    assert_eq!((counters.received, counters.delivered, counters.queued), (1, 1, 0));
+    assert_eq!(
+        (counters.received, counters.delivered, counters.queued),
+        (1, 1, 0)
+    );
 }

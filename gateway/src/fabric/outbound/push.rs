@@ -28,9 +28,9 @@ use crate::route::RouteHandle;
 
 /// How long a peer that is not a gateway may send no report before the route's state says so.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long a message waits after a peer that is not a current gateway has ended its report
-/// without a result. Gateways of version 0.2 do that when they shut down, and then close the
-/// connection.
+/// How long a resent message waits before it is rejected, after a peer that is not a current
+/// gateway has ended its report without a result. Gateways of version 0.2 do that when they shut
+/// down, and then close the connection.
 const CLOSE_GRACE: Duration = Duration::from_secs(10);
 
 /// Pushes a route's messages to one address.
@@ -365,6 +365,7 @@ impl Written {
                     level,
                     bytes: self.bytes,
                     from_gateway: self.to_gateway,
+                    is_resend: self.is_resend,
                 };
                 report.result(receipt).await
             }
@@ -388,6 +389,7 @@ struct Report {
     level: Acknowledgement,
     bytes: u64,
     from_gateway: bool,
+    is_resend: bool,
 }
 
 impl Report {
@@ -429,20 +431,27 @@ impl Report {
         if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
             return Err(Failure::of_code(code));
         }
+        let grace = match self.is_resend {
+            true => CLOSE_GRACE,
+            false => Duration::ZERO,
+        };
         // Boxed because it is rare, and many reports are awaited at once.
-        let lost = Box::pin(timeout(CLOSE_GRACE, self.cursors.connection_lost())).await;
+        let lost = Box::pin(timeout(grace, self.cursors.connection_lost())).await;
         if let Some(Err(failure)) = receipt.now_or_never() {
             return Err(failure);
         }
         if lost.is_ok() {
             return Err(Failure::Lost);
         }
-        // The peer may have delivered the message, so another attempt could duplicate it.
         let reason = format!(
             "the peer ended its report without `{:?}`; if it never reports that level, lower ack_on",
             self.level
         );
-        Err(Failure::refused(Refusal::Rejected, reason))
+        // The peer may have delivered the message, so it is resent only once.
+        Err(match self.is_resend {
+            true => Failure::refused(Refusal::Rejected, reason),
+            false => Failure::Final(Outcome::Indeterminate, reason),
+        })
     }
 
     fn has_reached(&self, level: Acknowledgement) -> bool {

@@ -13,7 +13,7 @@ use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
 use weida_bridge::metrics::RefusedCause;
 use weida_bridge::{Ack, AckAction, AckTag, Envelope, SourceHandle};
 
-use super::super::errors::{TOO_LARGE, code_of_rejection};
+use super::super::errors::{NOT_AUTHORIZED, TOO_LARGE, code_of_rejection};
 use super::super::extension::{self, Decoded};
 use super::super::inbound::{self, PayloadReader, ReadError, Received};
 use super::super::streamed;
@@ -242,8 +242,7 @@ impl PullSource<'_, '_> {
         let expected = sequence.and_then(|(id, _)| intake.sequences.remove(&id));
         if !self.grants.may_publish(&transfer, self.puller.path()) {
             self.route.stats().refused(RefusedCause::NotAuthorized);
-            // The same code as for an unknown path, so that it does not reveal which paths exist.
-            return self.refuse(&transfer, codes::UNKNOWN_ENDPOINT);
+            return self.refuse(&transfer, NOT_AUTHORIZED);
         }
         if let Some((id, number)) = sequence {
             if number != 0 && expected != Some(number) {

@@ -62,6 +62,8 @@ struct Message {
     losses: u32,
     /// Whether it has a reason of its own to end undelivered.
     may_expire: bool,
+    /// Whether the route has tried to dead-letter it. If that is interrupted, it may arrive late.
+    is_given_up: bool,
     is_dead: bool,
 }
 
@@ -136,7 +138,11 @@ fn draw_settings(random: &mut StdRng) -> RouteSettings {
     RouteSettings {
         buffer_messages: random.random_range(4..40),
         max_in_flight: random.random_range(1..12),
-        overflow: if spills { Overflow::Spill } else { Overflow::Block },
+        overflow: if spills {
+            Overflow::Spill
+        } else {
+            Overflow::Block
+        },
         store_first: spills && random.random_bool(0.3),
         can_spool: true,
         ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
@@ -219,7 +225,12 @@ impl World {
                 }
             }
             178..186 => {
-                let states = [Consumer::Present, Consumer::Present, Consumer::Absent, Consumer::Full];
+                let states = [
+                    Consumer::Present,
+                    Consumer::Present,
+                    Consumer::Absent,
+                    Consumer::Full,
+                ];
                 let key = self.random.random_range(0..KEYS);
                 self.consumers[key] = states[self.random.random_range(0..4)];
                 self.log(format_args!("consumers: {:?}", self.consumers));
@@ -266,7 +277,9 @@ impl World {
         let end = self.now + limit;
         while !is_done(self) {
             if self.now > end {
-                let status = self.core.status(&(ConnectionState::Connected, self.now), self.now);
+                let status = self
+                    .core
+                    .status(&(ConnectionState::Connected, self.now), self.now);
                 self.log(format_args!("{:#?}", self.core));
                 return Err(Violation::Stalled(format!("{status:?}")));
             }
@@ -288,7 +301,10 @@ impl World {
     }
 
     pub(super) fn have_healthy_keys_finished(&self) -> bool {
-        let mut healthy = self.messages.iter().filter(|message| message.key != SLEEPER);
+        let mut healthy = self
+            .messages
+            .iter()
+            .filter(|message| message.key != SLEEPER);
         healthy.all(Self::is_done)
     }
 
@@ -301,7 +317,11 @@ impl World {
     }
 
     pub(super) fn check_end(&self) -> Result<(), Violation> {
-        if let Some(lost) = self.messages.iter().position(|message| !Self::is_done(message)) {
+        if let Some(lost) = self
+            .messages
+            .iter()
+            .position(|message| !Self::is_done(message))
+        {
             return Err(Violation::Lost(lost));
         }
         match self.rows.len() {
@@ -312,7 +332,11 @@ impl World {
 
     fn advance(&mut self, by: Duration) {
         self.now += by;
-        if self.core.poll_timeout(self.now).is_some_and(|at| at <= self.now) {
+        if self
+            .core
+            .poll_timeout(self.now)
+            .is_some_and(|at| at <= self.now)
+        {
             self.core.handle_timeout(self.now);
         }
         if self.fault == Some(Fault::SlowDeliveryIsResent) && by > Duration::from_secs(2) {
@@ -327,6 +351,9 @@ impl World {
         while self.core.has_store_requests()
             && let Some(call) = self.core.poll_store()
         {
+            if let StoreRequest::DeadLetter(_, letter) = &call {
+                self.messages[number(&letter.envelope)].is_given_up = true;
+            }
             self.calls.push(call);
         }
         let counters = self.core.counters();
@@ -406,6 +433,7 @@ impl World {
             self.messages[number(row)].excuses += 1;
         }
         self.cut_wire();
+        self.lose_acks();
         self.close_consumer();
         self.disruptions += 1;
         self.start();
@@ -433,7 +461,9 @@ impl World {
 
     fn unacked(&self) -> usize {
         let messages = self.messages.iter();
-        messages.filter(|message| message.at_broker == AtBroker::Unacked).count()
+        messages
+            .filter(|message| message.at_broker == AtBroker::Unacked)
+            .count()
     }
 
     fn run_source(&mut self) -> Result<(), Violation> {
@@ -442,7 +472,8 @@ impl World {
         if self.core.is_suspended() && !self.options.parking && self.recalled_at.is_none() {
             self.log(format_args!("source suspends"));
             self.recalled_at = Some(self.now);
-            self.core.recall(self.source, &mut VecDeque::new(), self.now);
+            self.core
+                .recall(self.source, &mut VecDeque::new(), self.now);
             if self.connected && !self.paused {
                 // A stalled route keeps the first message of each key as a probe.
                 self.disruptions += 1;
@@ -475,7 +506,9 @@ impl World {
             let topic = Topic::new(&WEIDA, ["a", "b", "c"][message.key]);
             let mut envelope = Envelope::new(topic, id.to_be_bytes().to_vec().into(), self.now);
             envelope.redeliverable = true;
-            envelope.expires_at = message.may_expire.then(|| self.now + Duration::from_secs(1));
+            envelope.expires_at = message
+                .may_expire
+                .then(|| self.now + Duration::from_secs(1));
             let mut offer = Offer::new(Some(id as u64), envelope);
             let verdict = (Outcome::Dropped(DropCause::BadPayload), "".into());
             offer.verdict = (message.kind == Kind::Unconvertible).then(|| Box::new(verdict));
@@ -491,11 +524,16 @@ impl World {
 
     fn collect_acks(&mut self) -> Result<(), Violation> {
         let mut acks = Vec::new();
-        self.core.poll_source(self.source, &mut acks, &mut Vec::new());
+        self.core
+            .poll_source(self.source, &mut acks, &mut Vec::new());
         for ack in acks {
             self.log(format_args!("{ack:?}"));
             let id = usize::try_from(ack.tag).unwrap();
-            assert_eq!(self.messages[id].at_broker, AtBroker::Unacked, "{id} was reported twice");
+            assert_eq!(
+                self.messages[id].at_broker,
+                AtBroker::Unacked,
+                "{id} was reported twice"
+            );
             match (ack.action, ack.outcome) {
                 (AckAction::Requeue, _) => {
                     self.messages[id].at_broker = AtBroker::Returned;
@@ -521,10 +559,21 @@ impl World {
     }
 
     fn reset_source(&mut self) {
-        self.core.recall(self.source, &mut VecDeque::new(), self.now);
+        self.core
+            .recall(self.source, &mut VecDeque::new(), self.now);
+        self.lose_acks();
         self.core.remove_source(self.source, self.now);
         self.source = self.core.add_source(self.options);
         self.close_consumer();
+    }
+
+    fn lose_acks(&mut self) {
+        let mut acks = Vec::new();
+        self.core
+            .poll_source(self.source, &mut acks, &mut Vec::new());
+        for ack in acks.iter().filter(|ack| ack.action == AckAction::Reject) {
+            self.messages[usize::try_from(ack.tag).unwrap()].is_given_up = true;
+        }
     }
 
     fn close_consumer(&mut self) {
@@ -567,7 +616,8 @@ impl World {
         if !connected {
             self.disruptions += 1;
             for delivery in self.cut_wire() {
-                self.core.complete(delivery.id, Outcome::Indeterminate, None, self.now);
+                self.core
+                    .complete(delivery.id, Outcome::Indeterminate, None, self.now);
             }
         }
         self.connected = connected;
@@ -586,7 +636,8 @@ impl World {
             && self.random.random_bool(0.5)
         {
             self.messages[id].excuses += 1;
-            self.arrive(id).expect("a message arrives properly before a cut");
+            self.arrive(id)
+                .expect("a message arrives properly before a cut");
         }
         wire
     }
@@ -599,9 +650,16 @@ impl World {
         let max = self.random.random_range(1..20);
         let has_deliveries = self.core.has_deliveries(self.now);
         self.core.take(&mut taken, max, self.now);
-        assert!(has_deliveries || taken.is_empty(), "the sink would not have been woken");
+        assert!(
+            has_deliveries || taken.is_empty(),
+            "the sink would not have been woken"
+        );
         self.wire.extend(taken);
-        let answers = if answer_all { usize::MAX } else { self.random.random_range(0..8) };
+        let answers = if answer_all {
+            usize::MAX
+        } else {
+            self.random.random_range(0..8)
+        };
         for _ in 0..if self.is_silent { 0 } else { answers } {
             let Some(id) = self.wire.front().map(|delivery| number(&delivery.envelope)) else {
                 break;
@@ -633,7 +691,8 @@ impl World {
                 wire.partition(|other| is_turned_back && other.key == first.key);
             self.wire = others;
             for delivery in std::iter::once(first).chain(later) {
-                self.core.complete(delivery.id, outcome.clone(), None, self.now);
+                self.core
+                    .complete(delivery.id, outcome.clone(), None, self.now);
             }
         }
         Ok(())
@@ -645,8 +704,8 @@ impl World {
         if message.arrivals > message.excuses + 1 {
             return Err(Violation::Duplicate(id));
         }
-        // A second copy of a message that was given up may arrive at any time.
-        if message.arrivals == 1 && !message.is_dead && !message.may_expire {
+        if message.arrivals == 1 && !(message.is_dead || message.is_given_up || message.may_expire)
+        {
             let newest = &mut self.newest_arrival[message.key];
             if let Some(newer) = newest.replace(id).filter(|newest| *newest > id) {
                 return Err(Violation::OutOfOrder(id, newer));
@@ -669,7 +728,11 @@ impl World {
             DropCause::Unroutable => self.was_absent[message.key],
             _ => false,
         };
-        if is_justified { Ok(()) } else { Err(Violation::DeadLetter(id, cause)) }
+        if is_justified {
+            Ok(())
+        } else {
+            Err(Violation::DeadLetter(id, cause))
+        }
     }
 
     fn apply(&mut self, call: &StoreRequest) {
@@ -686,7 +749,9 @@ impl World {
         if self.calls.is_empty() {
             return Ok(());
         }
-        let call = self.calls.swap_remove(self.random.random_range(0..self.calls.len()));
+        let call = self
+            .calls
+            .swap_remove(self.random.random_range(0..self.calls.len()));
         let fails = match call {
             StoreRequest::Append(_) => self.store_fails,
             StoreRequest::DeadLetter(..) => self.store_fails || self.letters_full,
@@ -700,7 +765,10 @@ impl World {
         let event = match call {
             StoreRequest::Append(rows) => {
                 let ids = rows.iter().map(|(seq, row)| (*seq, number(row)));
-                self.log(format_args!("append {:?}: {result:?}", ids.collect::<Vec<_>>()));
+                self.log(format_args!(
+                    "append {:?}: {result:?}",
+                    ids.collect::<Vec<_>>()
+                ));
                 StoreEvent::Appended(result)
             }
             StoreRequest::Remove(seqs) => {
@@ -713,7 +781,10 @@ impl World {
             }
             StoreRequest::DeadLetter(seq, letter) => {
                 let id = number(&letter.envelope);
-                self.log(format_args!("dead-letter {id}, {}: {result:?}", letter.cause));
+                self.log(format_args!(
+                    "dead-letter {id}, {}: {result:?}",
+                    letter.cause
+                ));
                 if !fails {
                     self.bury(id, letter.cause)?;
                 }
@@ -728,16 +799,22 @@ impl World {
     fn read(&self, wanted: Rows) -> Vec<SpoolRow> {
         let found: Vec<_> = match wanted {
             Rows::Range(range, limit) => self.rows.range(range).take(limit).collect(),
-            Rows::List(seqs) => seqs.iter().filter_map(|seq| self.rows.get_key_value(seq)).collect(),
+            Rows::List(seqs) => seqs
+                .iter()
+                .filter_map(|seq| self.rows.get_key_value(seq))
+                .collect(),
         };
         let mut envelopes: Vec<_> = found.iter().map(|(_, row)| Envelope::clone(row)).collect();
         if self.fault == Some(Fault::SpoolIsReadBackwards) {
             envelopes.reverse();
         }
-        let rows = found.iter().zip(envelopes).map(|((seq, _), envelope)| SpoolRow {
-            seq: **seq,
-            envelope: Some(envelope),
-        });
+        let rows = found
+            .iter()
+            .zip(envelopes)
+            .map(|((seq, _), envelope)| SpoolRow {
+                seq: **seq,
+                envelope: Some(envelope),
+            });
         rows.collect()
     }
 }

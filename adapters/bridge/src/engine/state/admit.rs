@@ -1,6 +1,6 @@
 //! Sources, their backlogs, and admission into the route.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
@@ -33,7 +33,12 @@ impl RouteCore {
         })
     }
 
-    pub(crate) fn set_source_options(&mut self, id: SourceId, options: SourceOptions, now: Instant) {
+    pub(crate) fn set_source_options(
+        &mut self,
+        id: SourceId,
+        options: SourceOptions,
+        now: Instant,
+    ) {
         self.sources[id].options = options;
         self.admit_out_of_turn(id, now);
     }
@@ -134,10 +139,11 @@ impl RouteCore {
         let is_recalled = |entry: &Entry| {
             entry.envelope.redeliverable && entry.source.is_some_and(|(source, _)| source == id)
         };
+        let probes = self.probes();
         for index in self.select(is_recalled) {
             let entry = &self.entries[index];
             match entry.state {
-                State::Queued | State::DeadLettering if self.is_needed_as_probe(index) => {
+                State::Queued | State::DeadLettering if probes.contains(&index) => {
                     self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
                 }
                 // Later messages of its key may already have rows, and would overtake it.
@@ -155,13 +161,20 @@ impl RouteCore {
         }
     }
 
-    /// Returns whether a route that is suspended for a stall needs to keep this message. Retrying
-    /// it is the only way to learn that the stall is over, and is worth a possible duplicate.
-    fn is_needed_as_probe(&self, index: usize) -> bool {
-        let entry = &self.entries[index];
-        let key = self.keys.states.get(&entry.key);
-        let is_first = key.is_some_and(|key| key.queue.front() == Some((entry.seq, index)));
-        self.outage.is_stalled() && (is_first || entry.state == State::DeadLettering)
+    /// Returns the messages that a route keeps while it is suspended for a stall. Retrying them is
+    /// the only way to learn that the stall is over, and is worth a possible duplicate.
+    fn probes(&self) -> Vec<usize> {
+        if !self.outage.is_stalled() {
+            return Vec::new();
+        }
+        let mut seen = BTreeSet::new();
+        let mut probes = self.select(|_| true);
+        probes.retain(|index| {
+            let entry = &self.entries[*index];
+            entry.state == State::DeadLettering
+                || (seen.insert(entry.key) && self.keys.states.contains_key(&entry.key))
+        });
+        probes
     }
 
     fn remove_from_backlog(
@@ -254,7 +267,11 @@ impl RouteCore {
         if offer.verdict.is_some() {
             // It needs memory only while its dead letter is written.
             let waits = self.letters.len() >= self.settings.max_in_flight.max(1);
-            return if waits { Admission::Wait } else { Admission::Queue };
+            return if waits {
+                Admission::Wait
+            } else {
+                Admission::Queue
+            };
         }
         let is_in_turn = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
@@ -273,7 +290,11 @@ impl RouteCore {
         if spills || parks || is_parked {
             let fits = self.spool.has_room(size, self.settings.buffer_bytes);
             let whole_route = spills || parks;
-            return if fits { Admission::Spill { whole_route } } else { Admission::Wait };
+            return if fits {
+                Admission::Spill { whole_route }
+            } else {
+                Admission::Wait
+            };
         }
         let overflow = self.settings.overflow;
         match overflow {
@@ -294,7 +315,9 @@ impl RouteCore {
         let verdict = offer.verdict.take();
         if self.settings.requests.is_some() {
             match (admission, verdict) {
-                (Admission::Finish(outcome), _) => offer.verdict = Some(Box::new((outcome, "".into()))),
+                (Admission::Finish(outcome), _) => {
+                    offer.verdict = Some(Box::new((outcome, "".into())))
+                }
                 (Admission::Wait | Admission::Queue | Admission::Spill { .. }, verdict) => {
                     offer.verdict = verdict;
                 }
@@ -330,7 +353,9 @@ impl RouteCore {
     /// Returns how many more messages fit into memory.
     pub(super) fn room(&self) -> usize {
         let settings = &self.settings;
-        let limit = settings.buffer_messages.saturating_add(settings.max_in_flight);
+        let limit = settings
+            .buffer_messages
+            .saturating_add(settings.max_in_flight);
         let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
         let used = self.entries.len() - self.spool.spilling.len();
         limit.saturating_sub(used.max(self.open_requests))
@@ -344,7 +369,11 @@ impl RouteCore {
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_room(size) && self.settings.requests.is_none() {
-            let waiting = self.keys.states.values().filter_map(|key| key.queue.front());
+            let waiting = self
+                .keys
+                .states
+                .values()
+                .filter_map(|key| key.queue.front());
             let Some((_, index)) = waiting.chain(self.ready.front()).min() else {
                 break;
             };

@@ -129,7 +129,10 @@ impl RouteCore {
         self.clock.sink_active(now);
         self.leave_sink(index, class == Class::Delivered, now);
         if let Some(breaker) = &mut self.breaker {
-            breaker.record(matches!(class, Class::Unavailable | Class::Indeterminate), now);
+            breaker.record(
+                matches!(class, Class::Unavailable | Class::Indeterminate),
+                now,
+            );
         }
         let entry = &mut self.entries[index];
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
@@ -274,7 +277,11 @@ impl RouteCore {
                 WaitCause::NoSubscriber
             }
             Class::Indeterminate => {
-                let limit = if self.after_poison { POISON_AGAIN_AFTER } else { POISON_AFTER };
+                let limit = if self.after_poison {
+                    POISON_AGAIN_AFTER
+                } else {
+                    POISON_AFTER
+                };
                 let entry = &mut self.entries[index];
                 entry.losses += 1;
                 if was_alone && entry.losses >= limit.min(self.settings.max_attempts) {
@@ -316,7 +323,10 @@ impl RouteCore {
         if let Some((cause, reason)) = wait.filter(|_| is_first_failure || state.wait.is_none()) {
             let previous = state.wait.take();
             let failures = previous.as_ref().map_or(0, |wait| wait.failures);
-            let delay = backoff.0.saturating_mul(1 << failures.min(20)).min(backoff.1);
+            let delay = backoff
+                .0
+                .saturating_mul(1 << failures.min(20))
+                .min(backoff.1);
             // Spread the keys over the upper half, so that they do not all retry at once.
             let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
             let until = now + (delay - jitter).max(Duration::from_millis(1));
@@ -508,7 +518,11 @@ impl RouteCore {
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }
-            let counted = if is_returned { &Outcome::Unavailable } else { &outcome };
+            let counted = if is_returned {
+                &Outcome::Unavailable
+            } else {
+                &outcome
+            };
             self.counters.finish(envelope.payload.len(), counted);
         }
         self.acknowledge(index, action, outcome, now);

@@ -92,7 +92,9 @@ impl RouteCore {
             if !is_keyed {
                 self.ready.pop_front();
             }
-            if self.is_strict() || !self.keys.states.is_empty() && self.keys.states.contains_key(&key) {
+            if self.is_strict()
+                || !self.keys.states.is_empty() && self.keys.states.contains_key(&key)
+            {
                 let state = self.keys.states.entry(key).or_default();
                 if is_keyed {
                     state.queue.pop_front();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use super::{RouteCore, State};
+use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
 use crate::outcome::Reason;
 
@@ -82,6 +82,8 @@ pub(super) struct KeyState {
     pub(super) cautious_until: Option<Instant>,
     /// Whether the key's messages go to the spool so that they do not block other keys.
     pub(super) parked: bool,
+    /// Whether all of the key's messages in memory have been given rows.
+    pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<u64>,
     timer: Option<Instant>,
@@ -119,7 +121,10 @@ impl RouteCore {
             let in_flight = entries.iter().map(|(_, entry)| entry);
             let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
             KeyState {
-                in_flight: in_flight.take(total).filter(|entry| entry.key == key).count(),
+                in_flight: in_flight
+                    .take(total)
+                    .filter(|entry| entry.key == key)
+                    .count(),
                 ..KeyState::default()
             }
         })
@@ -172,6 +177,7 @@ impl RouteCore {
             None => self.ready.insert(seq, index),
             Some(state) => {
                 state.queue.insert(seq, index);
+                state.has_rows &= entry.row != Row::None;
                 self.refresh_key(key, now);
             }
         }

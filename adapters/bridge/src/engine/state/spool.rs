@@ -155,16 +155,28 @@ impl RouteCore {
     pub(super) fn spill(&mut self, index: usize, whole_route: bool) {
         // After a crash, the spool is sent before anything that a source redelivers. To keep the
         // order, a message therefore never gets a row before the earlier ones of its key.
-        if whole_route && std::mem::take(&mut self.spool.has_rowless) {
-            for earlier in self.select(|entry| self.may_get_row(entry)) {
-                self.request_row(earlier);
+        let key = self.entries[index].key;
+        if whole_route {
+            if std::mem::take(&mut self.spool.has_rowless) {
+                self.request_rows(|_| true);
             }
+        } else if !std::mem::replace(&mut self.key_state(key).has_rows, true) {
+            self.request_rows(|entry| entry.key == key);
         }
         let entry = &mut self.entries[index];
         entry.state = State::Spilling;
         self.spool.spilling.insert(entry.seq, index);
         self.spool.spilling_bytes += entry.size;
         self.request_row(index);
+    }
+
+    /// Writes the `wanted` messages in memory to the spool, and returns whether there are any.
+    pub(super) fn request_rows(&mut self, wanted: impl Fn(&Entry) -> bool) -> bool {
+        let indices = self.select(|entry| wanted(entry) && self.may_get_row(entry));
+        for &index in &indices {
+            self.request_row(index);
+        }
+        !indices.is_empty()
     }
 
     fn may_get_row(&self, entry: &Entry) -> bool {
@@ -213,7 +225,11 @@ impl RouteCore {
         }
         if may_retry && self.spool.appending.is_none() {
             // A nearly full store may still have room for a small write.
-            let limit = if self.spool.append_failed { 16 } else { APPEND_ROWS };
+            let limit = if self.spool.append_failed {
+                16
+            } else {
+                APPEND_ROWS
+            };
             let (mut batch, mut rows) = (Vec::new(), Vec::new());
             while rows.len() < limit
                 && let Some((seq, index)) = self.spool.unwritten.pop_first()
@@ -245,7 +261,9 @@ impl RouteCore {
         }
         if !self.spool.remembering && !self.spool.history.is_empty() {
             self.spool.remembering = true;
-            return Some(StoreRequest::Remember(std::mem::take(&mut self.spool.history)));
+            return Some(StoreRequest::Remember(std::mem::take(
+                &mut self.spool.history,
+            )));
         }
         None
     }
@@ -289,7 +307,11 @@ impl RouteCore {
         let row_bytes = usize::try_from(spool.bytes / spool.messages.max(1)).unwrap_or(usize::MAX);
         let used = self.bytes - spool.spilling_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / row_bytes.max(1);
-        let limit = self.room().min(fitting).min(READ_ROWS).max(usize::from(used == 0));
+        let limit = self
+            .room()
+            .min(fitting)
+            .min(READ_ROWS)
+            .max(usize::from(used == 0));
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
         for (first, key) in &self.keys.starved {
             let state = self.keys.states.get(key)?;
@@ -297,12 +319,14 @@ impl RouteCore {
             let limit = if state.wait.is_some() { 1 } else { limit };
             let limit = limit.max(usize::from(is_stuck && state.in_flight == 0));
             if limit > 0 {
-                return Some(Rows::List(state.skipped.iter().copied().take(limit).collect()));
+                return Some(Rows::List(
+                    state.skipped.iter().copied().take(limit).collect(),
+                ));
             }
         }
         let end = spool.spilling.front().map_or(self.next_seq, |(seq, _)| seq);
         let can_read = spool.cursor < end && limit > 0 && self.keys.skipped < MAX_SKIPPED;
-        can_read.then(|| Rows::Range(spool.cursor..end, limit))
+        can_read.then_some(Rows::Range(spool.cursor..end, limit))
     }
 
     pub(crate) fn handle_store(&mut self, event: StoreEvent, now: Instant) {
@@ -465,7 +489,10 @@ impl RouteCore {
                 continue;
             }
             self.spool.messages = self.spool.messages.saturating_sub(1);
-            self.spool.bytes = self.spool.bytes.saturating_sub(envelope.payload.len() as u64);
+            self.spool.bytes = self
+                .spool
+                .bytes
+                .saturating_sub(envelope.payload.len() as u64);
             self.spool.oldest = envelope.received_at;
             let index = self.insert(Offer::new(None, envelope), None, seq, now);
             let entry = &mut self.entries[index];
@@ -477,10 +504,15 @@ impl RouteCore {
             self.refresh_key(key, now);
         }
         let is_exhausted = self.spool.cursor == self.next_seq && self.keys.skipped == 0;
-        let lost = if is_exhausted { self.spool.messages } else { lost.min(self.spool.messages) };
+        let lost = if is_exhausted {
+            self.spool.messages
+        } else {
+            lost.min(self.spool.messages)
+        };
         self.spool.messages -= lost;
         for _ in 0..lost {
-            self.counters.finish(0, &Outcome::Dropped(DropCause::Internal));
+            self.counters
+                .finish(0, &Outcome::Dropped(DropCause::Internal));
         }
         if self.spool.messages == 0 {
             self.spool.bytes = 0;
@@ -500,8 +532,14 @@ impl RouteCore {
         let is_down = !self.is_connected();
         let blocks = self.settings.overflow == Overflow::Block;
         let needs_row = |entry: &Entry| {
-            let parking = entry.source.is_some_and(|(id, _)| self.sources[id].options.parking);
-            let parked = self.keys.states.get(&entry.key).is_some_and(|key| key.parked);
+            let parking = entry
+                .source
+                .is_some_and(|(id, _)| self.sources[id].options.parking);
+            let parked = self
+                .keys
+                .states
+                .get(&entry.key)
+                .is_some_and(|key| key.parked);
             let would_be_lost = is_draining && !entry.envelope.redeliverable;
             let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
             let is_wanted = spills && is_late
@@ -541,7 +579,11 @@ impl RouteCore {
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
         for state in self.keys.states.values() {
-            if state.wait.as_ref().is_some_and(|wait| wait.since + SPOOL_AFTER <= now) {
+            if state
+                .wait
+                .as_ref()
+                .is_some_and(|wait| wait.since + SPOOL_AFTER <= now)
+            {
                 let is_written = |index: &usize| self.entries[*index].row == Row::Written;
                 unloaded.extend(state.queue.indices().skip(1).filter(is_written));
             }
@@ -572,7 +614,10 @@ impl RouteCore {
                 && self.blocks_others(wait.cause, wait.since, now)
             {
                 let first_skipped = state.skipped.first().copied().unwrap_or(u64::MAX);
-                let entries = state.queue.indices().map(|index| (self.entries[index].seq, index));
+                let entries = state
+                    .queue
+                    .indices()
+                    .map(|index| (self.entries[index].seq, index));
                 oldest.extend(entries.take_while(|(seq, _)| *seq < first_skipped));
             }
         }

@@ -81,7 +81,11 @@ impl RouteCore {
         if let Some(reason) = self.current_failure(now) {
             return Status::new(Failing, reason.clone(), None);
         }
-        let waits = self.keys.states.values().filter_map(|key| key.wait.as_ref());
+        let waits = self
+            .keys
+            .states
+            .values()
+            .filter_map(|key| key.wait.as_ref());
         if let Some(wait) = waits.min_by_key(|wait| wait.since) {
             let state = match wait.cause {
                 WaitCause::Unavailable | WaitCause::NoSubscriber => Blocked,
@@ -122,8 +126,13 @@ impl RouteCore {
 
     /// Returns when the oldest message in memory or in the spool arrived.
     pub(crate) fn oldest(&self) -> Option<Instant> {
-        let in_memory = self.entries.iter().map(|(_, entry)| entry.envelope.received_at);
-        in_memory.chain((self.spool.messages > 0).then_some(self.spool.oldest)).min()
+        let in_memory = self
+            .entries
+            .iter()
+            .map(|(_, entry)| entry.envelope.received_at);
+        in_memory
+            .chain((self.spool.messages > 0).then_some(self.spool.oldest))
+            .min()
     }
 
     pub(crate) const fn last_delivery(&self) -> Option<Instant> {

@@ -17,8 +17,9 @@ pub(super) const HANDOVER: Duration = Duration::from_secs(10);
 pub(super) const SINK_IDLE: Duration = Duration::from_secs(2);
 /// How long the destination may be disconnected before the route suspends its sources.
 const SUSPEND_AFTER: Duration = Duration::from_secs(10);
-/// How long the route may make no progress before it suspends its sources. This is half of
-/// RabbitMQ's default consumer timeout, after which the broker would requeue again and again.
+/// How long the route may make no progress before it spools the messages that it holds, or returns
+/// them if it cannot. This is half of RabbitMQ's default consumer timeout, after which the broker
+/// would requeue them again and again.
 const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// The clock for a route's `timeout`. It stands still while the destination takes no messages.
@@ -120,7 +121,10 @@ impl RouteCore {
                 self.expire(index, now);
             }
             self.may_expire = self.settings.timeout.is_some()
-                || self.entries.iter().any(|(_, entry)| entry.deadline.is_some());
+                || self
+                    .entries
+                    .iter()
+                    .any(|(_, entry)| entry.deadline.is_some());
         }
         if self.settings.requests.is_none() {
             self.spool_waiting(now);
@@ -204,11 +208,10 @@ impl RouteCore {
     }
 
     fn update_suspension(&mut self, now: Instant) {
-        if self.entries.is_empty() {
-            self.outage.stuck_since = None;
-            if self.outage.is_stalled() {
-                self.set_suspension(None);
-            }
+        let can_spool = self.settings.can_spool && self.spool.exists && !self.spool.is_failing();
+        let can_go_on = self.entries.is_empty() || (can_spool && self.letters.is_empty());
+        if self.outage.is_stalled() && can_go_on {
+            self.set_suspension(None);
         }
         if self.outage.is_suspended() {
             return;
@@ -221,11 +224,14 @@ impl RouteCore {
         if self.sources.iter().all(|(_, source)| source.entries == 0) {
             self.outage.stuck_since = None;
         } else if *self.outage.stuck_since.get_or_insert(now) + STALLED_AFTER <= now {
-            self.set_suspension(Some(if self.is_connected() {
-                Suspension::Stalled
-            } else {
-                Suspension::Disconnected
-            }));
+            if !self.is_connected() {
+                self.set_suspension(Some(Suspension::Disconnected));
+            } else if can_spool && self.request_rows(|_| true) {
+                // The source keeps consuming, because its next message may be deliverable.
+                self.outage.stuck_since = None;
+            } else if !can_go_on {
+                self.set_suspension(Some(Suspension::Stalled));
+            }
         }
     }
 
