@@ -13,9 +13,7 @@ use weida_amqp::amqp10::config::{
     self as amqp10, AuthMethod, EgressRoute, IngressRoute, ListenerConfig, TlsConfig,
 };
 use weida_amqp::amqp10::{KeptLink, Listeners, Renewed, Termini};
-use weida_amqp::amqp091::{
-    BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource,
-};
+use weida_amqp::amqp091::{BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource};
 use weida_amqp::metrics::{Kind, Sample};
 use weida_bridge::{Fabric, GatewayId};
 

@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida::{Binding, Runtime};
 use weida_bridge::pressure::Level;
-use weida_bridge::{DeliveryClass, Counters, Pressure, TurnedAway};
+use weida_bridge::{Counters, DeliveryClass, Pressure, TurnedAway};
 use weida_core::Fingerprint;
 
 use crate::audit::Audit;
@@ -441,7 +441,10 @@ impl State {
     }
 
     /// Sets the source of [`orphaned_spools`](Self::orphaned_spools), once.
-    pub(crate) fn set_orphans(&self, list: impl Fn() -> Vec<(String, u64)> + Send + Sync + 'static) {
+    pub(crate) fn set_orphans(
+        &self,
+        list: impl Fn() -> Vec<(String, u64)> + Send + Sync + 'static,
+    ) {
         self.orphans.get_or_init(|| Box::new(list));
     }
 

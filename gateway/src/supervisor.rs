@@ -305,7 +305,11 @@ async fn run(
     exports.spawn(tracer.export(name, exports.token().clone()));
     fabric.start(&mut sources, &mut dials);
     let routes = Arc::downgrade(&fabric);
-    state.set_orphans(move || routes.upgrade().map_or_else(Vec::new, |routes| routes.orphaned_spools()));
+    state.set_orphans(move || {
+        routes
+            .upgrade()
+            .map_or_else(Vec::new, |routes| routes.orphaned_spools())
+    });
     state.show_clients(fabric.roster());
     state.set_pressure(fabric.pressure());
     let memory = config.limits.memory.map(ArcSwap::from_pointee);

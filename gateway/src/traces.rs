@@ -25,8 +25,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_bridge::engine::Span;
 use weida_bridge::{Envelope, Outcome, RouteId, Topic, Trace};
-use weida_core::trace::FLAG_SAMPLED;
 use weida_core::TraceContext;
+use weida_core::trace::FLAG_SAMPLED;
 
 use crate::config::valid::{Otlp, RouteConfig};
 

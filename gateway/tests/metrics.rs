@@ -106,6 +106,7 @@ delivery = "at-most-once"
 name = "push"
 from = {{ listen = "mqtt", filter = "push/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
+ack_on = "receipt"
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}

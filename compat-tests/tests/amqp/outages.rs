@@ -1,12 +1,14 @@
 //! Brokers that end, hang and run full: what was promised holds, and everything comes back by itself. [amqp 16]
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weida_amqp::amqp091::{BrokerState, Ended};
-use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{ConnectionState, Fabric, MemoryFabric, Outcome};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
@@ -119,32 +121,23 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
     drop(client);
     let fabric = MemoryFabric::new();
     let arriving = fabric.add_ingress("a03", Outcome::Receipt);
-    let leaving = fabric.add_egress("a05", 64);
+    fabric.add_route("a05", RouteSettings::default());
+    let mut leaving = fabric.source(&"a05".into()).unwrap();
     // Half before the end of the broker, half after it.
     arriving.hold();
     let (sources, sinks) = (vec![source("a03")], vec![sink("a05")]);
     let world = World::start(broker(&rabbit.url()), fabric, sources, sinks).await;
-    let mut settling = Vec::new();
-    for number in 0..COUNT / 2 {
-        let message = envelope("a", &number.to_string());
-        settling.push(leaving.push(message));
-    }
+    let mut acks = Vec::new();
+    let mut push = |numbers: Range<usize>| {
+        for number in numbers {
+            leaving.push(Some(number as u64), envelope("a", &number.to_string()));
+        }
+        leaving.acks(&mut acks).now_or_never();
+    };
+    push(0..COUNT / 2);
     arriving.release(COUNT / 2);
     assert!(eventually(|| arriving.seen() > 1000, PATIENCE).await);
-    // A route whose queue ends is over.
-    let _open = leaving.clone();
-    let mut late = JoinSet::new();
-    late.spawn(async move {
-        for number in COUNT / 2..COUNT {
-            let message = envelope("a", &number.to_string());
-            settling.push(leaving.push(message));
-        }
-        let mut outcomes = Vec::new();
-        for settled in settling {
-            outcomes.push(settled.await);
-        }
-        outcomes
-    });
+    push(COUNT / 2..COUNT);
     rabbit.crash_and_return().await;
     let answers = Instant::now();
     arriving.release_all();
@@ -152,9 +145,10 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
     world.here("a05").await;
     let took = answers.elapsed();
     assert!(took < Duration::from_secs(5), "{took:?}");
-    let outcomes = timeout(PATIENCE, late.join_next()).await;
-    let outcomes = outcomes.unwrap().unwrap().unwrap();
-    assert!(outcomes.iter().all(|it| *it == Outcome::Accepted));
+    while leaving.outstanding() > 0 {
+        timeout(PATIENCE, leaving.acks(&mut acks)).await.unwrap();
+    }
+    assert!(acks.iter().all(|ack| ack.outcome == Outcome::Accepted));
     let mut read = BTreeSet::new();
     while read.len() < COUNT {
         let message = timeout(PATIENCE, arriving.next()).await.unwrap();

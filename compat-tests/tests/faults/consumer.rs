@@ -9,7 +9,7 @@ use lapin::options::BasicConsumeOptions;
 use lapin::types::FieldTable;
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::mqttbytes::v5::PublishProperties;
-use rumqttc::v5::{AsyncClient, Event, Incoming, MqttOptions};
+use rumqttc::v5::{AsyncClient, Event, Incoming};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -17,12 +17,12 @@ use weida::{IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
 use weida_zmq::{Security, SocketOptions, SubSocket};
 
 use crate::flow::Flows;
-use crate::producer::{amqp10_connection, weida_client};
+use crate::producer::{amqp10_connection, mqtt_options, weida_client};
 use crate::{ClientResult, rabbit};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Consumer {
-    /// An MQTT 5 client with a clean session and one filter. It answers requests with their payload.
+    /// An MQTT 5 client with a clean session and one filter. It echoes requests.
     Mqtt(SocketAddr, &'static str),
     /// An MQTT 5 client with a persistent session and one filter.
     MqttSession(SocketAddr, &'static str),
@@ -73,7 +73,7 @@ impl Consumer {
 
 async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows) -> ClientResult {
     let id = format!("reader-{}", filter.replace(['/', '#'], ""));
-    let mut options = MqttOptions::new(id, broker.ip().to_string(), broker.port());
+    let mut options = mqtt_options(&id, broker);
     options.set_manual_acks(true).set_clean_start(!persistent);
     options.set_session_expiry_interval(persistent.then_some(3600));
     let (client, mut events) = AsyncClient::new(options, usize::from(u16::MAX));

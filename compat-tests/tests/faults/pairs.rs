@@ -28,7 +28,7 @@ const SOURCES: &[(&str, &str)] = &[
     (
         "nats",
         "broker = 'nats', stream = 'in', consumer = 'NAME', filter_subject = 'in.NAME.LAST', \
-         provision = 'ensure'",
+         provision = 'update'",
     ),
     ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
     ("weida", "weida = '/NAME', pattern = 'pull'"),

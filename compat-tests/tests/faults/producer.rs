@@ -26,7 +26,9 @@ use crate::{ClientResult, rabbit};
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;
 /// The time between bursts.
-const INTERVAL: Duration = Duration::from_millis(300);
+const INTERVAL: Duration = Duration::from_millis(500);
+/// A producer slows down when its consumer is this far behind, so that a slow machine can recover.
+const MAX_LAG: u64 = 150;
 
 /// The user name and password of clients that need a login.
 pub(crate) const LOGIN: (&str, &str) = ("client", "a-password-for-tests");
@@ -95,13 +97,25 @@ impl Producer {
 }
 
 async fn next_burst(flow: &Flow) -> Vec<String> {
+    let is_lagging = {
+        let record = flow.record();
+        record.acknowledged > record.highest_arrival.unwrap_or(0) + MAX_LAG
+    };
+    let interval = if is_lagging { INTERVAL * 10 } else { INTERVAL };
     // The jitter spreads the producers out, so that some message is in flight at every fault.
-    sleep(INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+    sleep(interval.mul_f64(rand::random_range(0.5..1.5))).await;
     flow.unacknowledged(BURST)
 }
 
+pub(crate) fn mqtt_options(client_id: &str, broker: SocketAddr) -> MqttOptions {
+    let mut options = MqttOptions::new(client_id, broker.ip().to_string(), broker.port());
+    // The default preallocates a table of 65,535 messages.
+    options.set_outgoing_inflight_upper_limit(100);
+    options
+}
+
 async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
-    let options = MqttOptions::new(&flow.name, broker.ip().to_string(), broker.port());
+    let options = mqtt_options(&flow.name, broker);
     let (client, mut events) = AsyncClient::new(options, BURST as usize);
     loop {
         let burst = next_burst(flow).await;

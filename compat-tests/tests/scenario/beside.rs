@@ -176,8 +176,7 @@ name = "ill"
 from = {from}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "accepted"
-attempt_timeout = "500ms"
-dead_letter = {{ to = "store", max_attempts = 2 }}"#
+dead_letter = {{ to = "store" }}"#
     );
     let folder = tempfile::tempdir().unwrap();
     let text = configuration::<K>(broker.port(), &route);
@@ -194,7 +193,7 @@ dead_letter = {{ to = "store", max_attempts = 2 }}"#
     };
     let listed = dead("list").await;
     assert!(
-        listed.contains("attempts_exhausted after 2 attempts"),
+        listed.contains("refused_by_destination after 1 attempt"),
         "{listed}"
     );
     peer.chokes.store(false, Ordering::SeqCst);

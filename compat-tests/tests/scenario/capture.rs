@@ -30,6 +30,7 @@ auth = ["anonymous"]
 name = "readings"
 from = {{ listen = "mqtt", filter = "#" }}
 to = {{ weida = "{url}", pattern = "push" }}
+ack_on = "receipt"
 labels = {labels}
 [[grant]]
 who = ["anonymous"]

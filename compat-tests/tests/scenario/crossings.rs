@@ -97,7 +97,7 @@ to = {{ listen = "mqtt" }}
     gateway.law_holds().await;
 }
 
-/// Names that other protocols spell in other ways come out as they went in; one that is too long is counted.
+/// Names that other protocols spell in other ways come out as they went in, and so does a long one.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_18_names_come_out_as_they_went_in() {
     let folder = tempfile::tempdir().unwrap();
@@ -126,6 +126,7 @@ dead_letter = {{ to = "discard" }}
         .spawn()
         .await
         .unwrap();
+    let long = format!("n/{}", "x".repeat(300));
     let names = [
         "n/with space",
         "n/a.b",
@@ -139,6 +140,7 @@ dead_letter = {{ to = "discard" }}
         "n//x",
         "n/",
         "n/$x",
+        &long,
     ];
     let ours = gateway.mqtt_port.to_string();
     for name in names {
@@ -148,20 +150,6 @@ dead_letter = {{ to = "discard" }}
         let crossed = reader.line(&format!("name <{name}>"), PATIENCE).await;
         assert!(crossed.is_some(), "{name}: {:?}", reader.stdout());
     }
-    let long = format!("n/{}", "x".repeat(300));
-    let publish = ["-V", "5", "-p", &ours, "-q", "1", "-t", &long, "-m", "x"];
-    let (_, _, said) = finish("mosquitto_pub", &publish, b"").await;
-    let refused = async || {
-        let dropped = r#"weida_gateway_route_dropped_total{route="names",cause="name_too_long"}"#;
-        let refused = r#"weida_gateway_listener_refused_total{listener="mqtt",op="publish",cause="name_too_long"}"#;
-        let (dropped, refused) = (gateway.metric(dropped).await, gateway.metric(refused).await);
-        dropped.unwrap_or(0.0) + refused.unwrap_or(0.0)
-    };
-    println!(
-        "{} names crossed, one of 302 bytes is refused: {said}",
-        names.len()
-    );
-    assert!(refused().await >= 1.0, "{said}");
     gateway.law_holds().await;
 }
 

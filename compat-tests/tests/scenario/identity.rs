@@ -85,7 +85,9 @@ bind = "127.0.0.1:{admin}"
                 .unwrap()
                 .unwrap();
             let meta = transfer.meta().clone();
+            let reporter = transfer.reporter();
             assert_eq!(transfer.collect(16).await.unwrap(), b"x");
+            crate::counting_peer::report_accepted(reporter, 1).await;
             meta
         };
         let ((), meta) = tokio::join!(publishing, arriving);

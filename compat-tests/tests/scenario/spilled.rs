@@ -101,7 +101,10 @@ impl Choosy {
                     continue;
                 };
                 if ill.load(Ordering::SeqCst) && body == b"poison" {
-                    // Dropped unsaid: nothing is reported.
+                    let mut reporter = reporter.unwrap();
+                    let refused = reporter.report(weida::REFUSED_LEVEL, weida::codes::REJECTED);
+                    refused.await.unwrap();
+                    reporter.finish().await.unwrap();
                     continue;
                 }
                 let length = body.len() as u64;
@@ -127,7 +130,7 @@ impl Choosy {
     }
 }
 
-/// A message that the destination never accepts is a dead letter after its last attempt, the next one arrives, and once the
+/// A message that the destination rejects is dead-lettered at once, the next one arrives, and once the
 /// destination is mended an operator sends it on its way again.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_24_a_poison_message_stops_nobody_and_is_replayed() {
@@ -153,7 +156,7 @@ async fn scenario_24_a_poison_message_stops_nobody_and_is_replayed() {
     let (code, listed, said) = routes(&["list", "readings"]).await;
     assert_eq!(code, Some(0), "{said}");
     assert!(
-        listed.starts_with("readings.0 attempts_exhausted after 3 attempts"),
+        listed.starts_with("readings.0 refused_by_destination after 1 attempt"),
         "{listed}"
     );
     let (_, shown, _) = routes(&["show", "readings.0"]).await;
@@ -226,8 +229,8 @@ async fn scenario_24_a_poison_message_goes_to_a_broker_with_its_reason() {
     let line = seen.line("dead/plant/a poison", PATIENCE).await;
     let line = line.unwrap_or_else(|| panic!("{:?}", seen.stdout()));
     for mark in [
-        "weida-reason:attempts_exhausted",
-        "weida-attempts:3",
+        "weida-reason:refused_by_destination",
+        "weida-attempts:1",
         "weida-route:readings",
     ] {
         assert!(line.contains(mark), "{mark} is not in {line}");

@@ -125,22 +125,26 @@ bind = "127.0.0.1:{admin}"
             .unwrap()
     }
 
-    /// So many messages were delivered and dropped, and there were no others.
-    async fn counted(&self, delivered: f64, dropped: f64) {
+    /// So many messages were delivered, dropped and returned to their sender, and there were no others.
+    async fn counted(&self, delivered: f64, dropped: f64, requeued: f64) {
         let sum = |name| self.gateway.sum(name);
         let row = || async {
             (
                 sum("route_delivered_total").await,
                 sum("route_dropped_total").await,
+                sum("route_requeued_total").await,
             )
         };
-        let is_so = || async { (row().await == (delivered, dropped)).then_some(()) };
+        let is_so = || async { (row().await == (delivered, dropped, requeued)).then_some(()) };
         assert!(
             eventually_some(is_so, PATIENCE).await.is_some(),
             "{:?}",
             row().await
         );
-        assert_eq!(sum("route_received_total").await, delivered + dropped);
+        assert_eq!(
+            sum("route_received_total").await,
+            delivered + dropped + requeued
+        );
         self.gateway.law_holds().await;
     }
 
@@ -242,7 +246,7 @@ async fn amqp_b12_a_large_delivery_passes_in_flat_memory() {
     accept(&transfer, most() * MIB).await;
     assert_eq!(read(&mut world.pulled().await).await, None);
     said(proton, &["accepted", "amqp:link:message-size-exceeded"]).await;
-    world.counted(1.0, 1.0).await;
+    world.counted(1.0, 1.0, 0.0).await;
     world.stayed_flat("from an AMQP 1.0 client to a weida peer");
 }
 
@@ -272,7 +276,7 @@ async fn a_delivery_that_breaks_off_is_none_and_holds_up_nobody() {
     world.binding.close().await;
     proton.write_stdin(b"\n").unwrap();
     said(proton, &["half", "released"]).await;
-    world.counted(2.0, 4.0).await;
+    world.counted(2.0, 3.0, 1.0).await;
 }
 
 /// The peer has no short message, the sender has its own back, and the link goes on.
@@ -294,9 +298,7 @@ async fn a_body_whose_peer_has_no_room_is_reset() {
     assert_eq!(read(&mut unread).await, None);
     take(world.pulled().await, 2).await;
     said(proton, &["released", "accepted"]).await;
-    let expired = r#"weida_gateway_route_dropped_total{route="up",cause="expired"}"#;
-    world.gateway.metric_reaches(expired, 1.0).await;
-    world.counted(1.0, 1.0).await;
+    world.counted(1.0, 0.0, 1.0).await;
 }
 
 /// A reader that stands still makes the pusher wait.
@@ -315,7 +317,7 @@ async fn amqp_b12_a_large_push_passes_in_flat_memory() {
     written.unwrap();
     assert_eq!(finish(transfer, cursors).await, Some(most() * MIB));
     said(proton, &[&(most() * MIB).to_string()]).await;
-    world.counted(1.0, 0.0).await;
+    world.counted(1.0, 0.0, 0.0).await;
     world.stayed_flat("from a weida peer to an AMQP 1.0 client");
 }
 
@@ -337,7 +339,7 @@ async fn a_push_that_breaks_off_is_aborted() {
     let (mut left, _) = open(&pusher, 64).await;
     assert!(write(&mut left, 0..64).await.is_err());
     said(proton, &["aborted", "aborted", "4194304"]).await;
-    world.counted(0.0, 4.0).await;
+    world.counted(0.0, 2.0, 2.0).await;
 }
 
 /// A route that spills, and a push that nobody would repeat, keep their second attempt.
@@ -357,7 +359,7 @@ async fn amqp_n14_what_the_gateway_answers_for_is_held_whole() {
     write(&mut transfer, 0..4).await.unwrap();
     transfer.finish().unwrap();
     said(proton, &["4194304"; 2]).await;
-    world.counted(2.0, 0.0).await;
+    world.counted(2.0, 0.0, 0.0).await;
 }
 
 /// Two messages in flight are one place for a stream: while a slow sender has it, the next one's message is held whole and goes.
@@ -410,5 +412,5 @@ async fn amqp_4_a_body_waits_for_nothing_else_of_its_own_client() {
         accept(&transfer, bytes).await;
     }
     said(proton, &["accepted", "accepted"]).await;
-    world.counted(3.0, 0.0).await;
+    world.counted(3.0, 0.0, 0.0).await;
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{ConnectionState, Envelope, Outcome, Topic};
 use weida_bridge::pressure::Level;
+use weida_bridge::{ConnectionState, Envelope, Outcome, Topic};
 use weida_bridge::{GatewayId, metrics as names};
 use weida_core::Fingerprint;
 
@@ -240,7 +240,10 @@ fn gateway_6_only_listed_names_are_scraped() {
 /// 3 ms later.
 async fn deliver_after(route: &RouteHandle, first: Outcome) {
     let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
-    let (topic, now) = (Topic::new(&weida_mqtt::MQTT, "a"), tokio::time::Instant::now());
+    let (topic, now) = (
+        Topic::new(&weida_mqtt::MQTT, "a"),
+        tokio::time::Instant::now(),
+    );
     source.push(None, Envelope::new(topic, vec![0; 10].into(), now));
     source.acks(&mut Vec::new()).await;
     let mut deliveries = Vec::new();

@@ -117,7 +117,11 @@ impl Index {
                 OnFull::EvictLargestTopic => {
                     let topics = self.topics.values();
                     let (_, numbers) = topics.max_by_key(|(bytes, numbers)| {
-                        let space = if too_many { numbers.len() as u64 } else { *bytes };
+                        let space = if too_many {
+                            numbers.len() as u64
+                        } else {
+                            *bytes
+                        };
                         (space, std::cmp::Reverse(numbers.first()))
                     })?;
                     *numbers.first()?
@@ -304,7 +308,9 @@ impl Letters {
     pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {
         for chunk in numbers.chunks(TOGETHER) {
             let key = |number: &u64| Table::Dead.key(self.shelf.hash, *number);
-            self.shelf.remove(chunk.iter().map(key).collect::<Vec<_>>()).await;
+            self.shelf
+                .remove(chunk.iter().map(key).collect::<Vec<_>>())
+                .await;
         }
     }
 }

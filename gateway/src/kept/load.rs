@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::store::{Batch, KeyRange, Write};
 use weida_bridge::engine::SpoolContents;
+use weida_bridge::store::{Batch, KeyRange, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
 use super::clock::Clock;
@@ -309,7 +309,9 @@ impl Kept {
     pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {
         let routes = self.routes();
         let spools = routes.left.values().filter(|left| left.spool.messages > 0);
-        spools.map(|left| (left.route.clone(), left.spool.messages)).collect()
+        spools
+            .map(|left| (left.route.clone(), left.spool.messages))
+            .collect()
     }
 
     /// Says what belongs to no route of this configuration. It stays where it is until there is a route of that name again.

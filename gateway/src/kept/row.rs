@@ -120,11 +120,15 @@ const fn is_false(value: &bool) -> bool {
 impl MessageRow {
     pub(crate) fn new(envelope: &Envelope, shelf: &Shelf) -> Self {
         let (clock, topic) = (&shelf.clock, &envelope.topic);
-        let syntax = SYNTAXES.iter().find(|(_, syntax)| *syntax == topic.syntax());
+        let syntax = SYNTAXES
+            .iter()
+            .find(|(_, syntax)| *syntax == topic.syntax());
         let types = || envelope.meta.iter_typed().map(|(_, _, kind)| kind.code());
         Self {
             route: shelf.route.as_str().to_owned(),
-            syntax: syntax.filter(|_| !topic.is_mapped()).map(|(name, _)| (*name).into()),
+            syntax: syntax
+                .filter(|_| !topic.is_mapped())
+                .map(|(name, _)| (*name).into()),
             header_types: match types().any(|code| code != 0) {
                 true => types().collect(),
                 false => Bytes::new(),
@@ -163,9 +167,14 @@ impl MessageRow {
             None => Topic::new(&WEIDA, self.topic),
         };
         let mut meta = Meta::new();
-        let types = self.header_types.iter().copied().chain(std::iter::repeat(0));
+        let types = self
+            .header_types
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(0));
         for ((name, value), code) in self.meta.into_iter().zip(types) {
-            meta.push_typed(name, value, HeaderType::from_code(code)).ok()?;
+            meta.push_typed(name, value, HeaderType::from_code(code))
+                .ok()?;
         }
         Some(Envelope {
             content_type: self.content_type,

@@ -65,7 +65,12 @@ impl Spool {
         let mut found = Vec::new();
         for (range, limit) in ranges {
             let range = Table::Spool.numbers(self.shelf.hash, range.start, range.end);
-            for (key, value) in self.shelf.read(range, limit).await.ok_or(StoreUnavailable)? {
+            for (key, value) in self
+                .shelf
+                .read(range, limit)
+                .await
+                .ok_or(StoreUnavailable)?
+            {
                 let Some((_, seq)) = Table::Spool.parse(&key) else {
                     continue;
                 };

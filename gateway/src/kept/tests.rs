@@ -1,4 +1,6 @@
-//! A store that refuses when a test wants it to.
+//! Tests of route storage under a real engine, and a store that fails on request.
+
+mod routes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,19 +34,10 @@ impl Disk {
         rows.await.unwrap().len()
     }
 
-    /// Flips a bit in every row of a table.
-    pub(crate) async fn damage(&self, table: u8) {
-        self.damage_some(table, usize::MAX).await;
-    }
-
     /// Flips a bit in the first row of a table.
     pub(crate) async fn damage_first(&self, table: u8) {
-        self.damage_some(table, 1).await;
-    }
-
-    async fn damage_some(&self, table: u8, count: usize) {
         let range = KeyRange::prefix(vec![table]);
-        for (key, value) in self.0.0.scan(range, count).await.unwrap() {
+        for (key, value) in self.0.0.scan(range, 1).await.unwrap() {
             let mut value = value.to_vec();
             value[1] ^= 1;
             self.0

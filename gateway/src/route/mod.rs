@@ -170,7 +170,9 @@ impl RouteHandle {
         let rules = Rules::new(config, all, own, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let recorder = Recorder::new(tracer, config);
-        shared.engine.set_filter(Arc::new(Filter { rules, recorder }));
+        shared
+            .engine
+            .set_filter(Arc::new(Filter { rules, recorder }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {
                 bounds: config.dead_letter.bounds,

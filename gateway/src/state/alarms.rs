@@ -13,9 +13,9 @@ use weida_bridge::RouteId;
 use weida_bridge::metrics::{RefusedCause, RouteState};
 use weida_bridge::pressure::Level;
 
-use crate::kept::RouteStorage;
 use super::State;
 use super::machine::near_file_limit;
+use crate::kept::RouteStorage;
 
 /// A state that lasts so long is worth an alarm.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);

@@ -147,7 +147,10 @@ impl Pulse {
                 row,
                 last_error: None,
             });
-            let stands = reason.as_deref().filter(|_| is_stuck(is)).map(str::to_owned);
+            let stands = reason
+                .as_deref()
+                .filter(|_| is_stuck(is))
+                .map(str::to_owned);
             if let Some(error) = stands.or_else(|| loss(&beat.row, &row)) {
                 beat.last_error = Some(LastError::now(error));
             }

@@ -50,7 +50,12 @@ pub(super) async fn watch(
 ) {
     let pressure = fabric.pressure();
     let mut until_next = Duration::ZERO;
-    let set_routes = |level| fabric.routes().iter().for_each(|route| route.set_pressure(level));
+    let set_routes = |level| {
+        fabric
+            .routes()
+            .iter()
+            .for_each(|route| route.set_pressure(level))
+    };
     loop {
         tokio::select! {
             () = stop.cancelled() => break,

@@ -120,7 +120,11 @@ fn spans(hop: &Hop, ending: &Ending, clock: impl Fn(Instant) -> u64) -> Vec<Span
 /// The level that a message reached, or the cause for which it reached none.
 pub(super) fn outcome(outcome: &Outcome) -> Result<&'static str, &'static str> {
     let cause = match outcome {
-        Outcome::Filtered | Outcome::Fanned { copies: 0, dropped: 0 } => return Ok("filtered"),
+        Outcome::Filtered
+        | Outcome::Fanned {
+            copies: 0,
+            dropped: 0,
+        } => return Ok("filtered"),
         Outcome::Indeterminate => return Err("indeterminate"),
         Outcome::Unavailable => return Err("requeued"),
         Outcome::Expired => DropCause::Expired,

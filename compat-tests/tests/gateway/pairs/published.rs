@@ -50,10 +50,16 @@ pub(crate) async fn destination(incoming: Incoming) -> End {
         let _server = (runtime, listener, binding);
         loop {
             let transfer = puller.recv().await.unwrap();
-            incoming
-                .send(transfer.collect(1 << 20).await.unwrap())
-                .await
-                .unwrap();
+            let reporter = transfer.reporter();
+            let payload = transfer.collect(1 << 20).await.unwrap();
+            let bytes = payload.len() as u64;
+            incoming.send(payload).await.unwrap();
+            if let Some(mut reporter) = reporter {
+                let accepted = weida_published::Acknowledgement::Accepted;
+                let level = weida_published::CursorLevel::Known(accepted);
+                reporter.report(level, bytes).await.unwrap();
+                reporter.finish().await.unwrap();
+            }
         }
     })
 }

@@ -159,7 +159,9 @@ to = {{ weida = "weida://{key}@{}/back", pattern = "push", topic = "{{rest}}" }}
         pusher.send_with(meta, b"x").await.unwrap();
         let came = timeout(PATIENCE, puller.recv()).await.expect(name).unwrap();
         assert_eq!(came.meta().topic.as_deref(), Some(name));
+        let reporter = came.reporter();
         came.collect(1).await.unwrap();
+        crate::counting_peer::report_accepted(reporter, 1).await;
     }
     streams.put(&format!("odd.{long}{long}"), "x").await;
     back.metric_reaches(r#"weida_gateway_route_dead_letters{route="back"}"#, 1.0)

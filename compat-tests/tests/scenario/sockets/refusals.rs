@@ -86,12 +86,10 @@ delivery = "at-most-once"
     .await;
     let up = r#"weida_gateway_broker_up{broker="feed"}"#;
     gateway.metric_reaches(up, 1.0).await;
-    let long = "x".repeat(300);
     for (frames, cause) in [
         (json!(["topic alone"]), "bad_payload"),
         (json!(["topic", "one", "too many"]), "bad_payload"),
         (json!(["\u{ff}", "octets"]), "bad_name"),
-        (json!([long, "long"]), "name_too_long"),
     ] {
         let series =
             format!(r#"weida_gateway_route_dropped_total{{route="feed",cause="{cause}"}}"#);

@@ -121,7 +121,9 @@ impl RouteView {
             ack_on: config.ack_on.to_string(),
             state: status.state.as_str().to_owned(),
             reason: status.reason.map(Into::into),
-            waiting_seconds: status.since.map(|since| now.saturating_duration_since(since).as_secs_f64()),
+            waiting_seconds: status
+                .since
+                .map(|since| now.saturating_duration_since(since).as_secs_f64()),
             last_error: state.pulse().route_error(route.id()),
             loss: config.loss.iter().map(ToString::to_string).collect(),
             received: row.received,

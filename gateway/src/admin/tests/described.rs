@@ -4,15 +4,15 @@ use std::path::Path;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_bridge::metrics::RefusedOp;
 use weida_bridge::TurnedAway;
+use weida_bridge::metrics::RefusedOp;
 
 use super::operators::exchange;
 use super::*;
 use crate::audit::Audit;
 use crate::config::valid::{AuditSettings, AuditTo};
-use crate::state::{BrokerView, Order, Reloaded};
 use crate::logging;
+use crate::state::{BrokerView, Order, Reloaded};
 
 /// What a schema of the description says of a value; the place of the first that does not fit.
 fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(), String> {

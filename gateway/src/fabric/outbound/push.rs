@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
 use weida_bridge::{
-    AckOn, Completer, ConnectionState, Delivery, DeliveryId, Outcome, Refusal, SinkHandle,
+    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, Refusal,
+    SinkHandle,
 };
 
 use super::super::dial::Link;
@@ -304,10 +305,7 @@ impl Push {
                     if !self.to_gateway && !envelope.meta.is_empty() =>
                 {
                     let reason = "the frame header exceeds the peer's limit";
-                    return Err(Failure::dropped(
-                        weida_bridge::DropCause::MetaTooLarge,
-                        reason,
-                    ));
+                    return Err(Failure::dropped(DropCause::MetaTooLarge, reason));
                 }
                 Err(error) => return Err(Failure::of_error(&error, None)),
             };
@@ -315,7 +313,10 @@ impl Push {
             let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
             if let (Ok(()), Some(body)) = (&written, &envelope.body) {
                 let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
-                let broke_off = |cause| Failure::dropped(cause, "the streamed body broke off");
+                let broke_off = |cause| match cause {
+                    DropCause::Expired => Failure::Unavailable("the streamed body stalled".into()),
+                    cause => Failure::dropped(cause, "the streamed body broke off"),
+                };
                 written = streamed.map_err(broke_off)?;
                 bytes += body.passed_bytes();
             }

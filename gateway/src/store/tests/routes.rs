@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
 use weida_bridge::store::contract::faults::Medium;
 use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, Swap};
-use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
 use weida_bridge::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic};
 
 use super::{Engine, open, settings};
@@ -94,7 +94,10 @@ impl Route {
         let letters = self.letters.list(None, usize::MAX).await.unwrap();
         let letters = letters.iter().map(|it| number(&it.payload)).collect();
         let done = spooled.len() / 2;
-        self.spool.remove(spooled.drain(..done).collect()).await.unwrap();
+        self.spool
+            .remove(spooled.drain(..done).collect())
+            .await
+            .unwrap();
         (spooled, letters)
     }
 }
