@@ -74,8 +74,8 @@ fn dr_9_the_routes_are_drained_before_the_runtime() {
     let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what}"));
     let order = [
         at("sources.finish_by(half)"),
-        at("finished(routes, Direction::Egress)"),
-        at("finished(routes, Direction::Ingress)"),
+        at("finished(routes, true)"),
+        at("finished(routes, false)"),
         at("state.totals()"),
         at("dials.finish_by(deadline)"),
         at("runtime.drain(left)"),

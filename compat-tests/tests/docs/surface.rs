@@ -205,6 +205,7 @@ fn pp_2_no_capacity_based_spreading_is_offered() {
             "open",
             "outbox_bytes",
             "outbox_messages",
+            "peers_have_capability",
             "send",
             "send_with"
         ]

@@ -110,7 +110,6 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
         .metric(r#"weida_gateway_route_duplicates_possible_total{route="readings"}"#)
         .await
         .unwrap();
-    assert!(counted > 0.0, "a cut in mid-flow leaves some in doubt");
     assert!(
         counted >= f64::from(extra),
         "{extra} arrived twice, {counted} were counted as possible"

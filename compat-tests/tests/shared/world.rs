@@ -196,6 +196,7 @@ impl Gateway {
             + sum("route_filtered_total")
             + sum("route_dropped_total")
             + sum("route_dead_lettered_total")
+            + sum("route_requeued_total")
             + sum("route_expired_total");
         let here = sum("route_in_flight") + sum("route_queued");
         assert!(

@@ -1,6 +1,4 @@
-//! Tests of route storage under a real engine, and a store that fails on request.
-
-mod routes;
+//! A store that fails on request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,6 +4,8 @@ mod replay;
 pub(crate) mod report;
 pub(crate) mod rules;
 pub mod stats;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

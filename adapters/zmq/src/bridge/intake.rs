@@ -114,7 +114,7 @@ impl Intake {
         let read = self.config.frames.read(frames, self.has_topics);
         // The grant applies to the topic frame even if the layout treats it as a payload.
         let claimed = frames.first().filter(|_| self.has_topics);
-        let claimed = claimed.or(read.as_ref().ok().map(|read| &read.topic));
+        let claimed = claimed.or_else(|| read.as_ref().ok().map(|read| &read.topic));
         if !peer.may_publish(claimed.map_or(&[], |topic| topic)) {
             return Err(Unconvertible::new(DropCause::NotAuthorized, ""));
         }

@@ -82,7 +82,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     pub(in crate::client) fn close_soon(&mut self, end: End) {
         let end = end.saying(ReasonCode::Success);
         self.closing
-            .get_or_insert((Instant::now() + CLOSE_WITHIN, end));
+            .get_or_insert_with(|| (Instant::now() + CLOSE_WITHIN, end));
     }
 
     /// Returns when a publish or subscription that the broker has not acknowledged is overdue.

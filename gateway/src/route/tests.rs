@@ -12,10 +12,10 @@ use weida_bridge::{
 };
 use weida_mqtt::MQTT;
 
-use super::Disk;
+use super::RouteHandle;
 use crate::config::{Input, load_text};
 use crate::kept::Kept;
-use crate::route::RouteHandle;
+use crate::kept::tests::Disk;
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
