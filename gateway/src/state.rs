@@ -604,10 +604,10 @@ impl Totals {
         self.delivered += row.delivered;
         self.set_aside += row.filtered + row.expired + row.dead_lettered.total();
         self.dropped += row.dropped.total();
-        // What waits on the disk has been answered for, and is there after the next start.
-        let unsettled = (row.in_flight + row.queued).saturating_sub(row.spooled);
+        // A message that rests in the spool is safe, even if it is also in memory.
+        let unsettled = route.engine().unfinished() as u64;
         self.unsettled += unsettled;
-        self.spooled += row.spooled;
+        self.spooled += (row.in_flight + row.queued).saturating_sub(unsettled);
         // A weida pusher may have let go with its receipt.
         let config = route.config();
         if config.route.delivery == DeliveryClass::AtLeastOnce && config.from.foreign().is_some() {

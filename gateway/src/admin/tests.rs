@@ -384,7 +384,7 @@ async fn obs_1_the_weida_side_is_exported() {
     shows("weida_gateway_peer_connections{direction=\"dialled\"} 0.0");
 
     let route = &Arc::clone(&state.routes()[0]);
-    route.engine().discard(0, &Outcome::Indeterminate);
+    deliver_after(route, Outcome::Indeterminate).await;
     let refusals = &Arc::clone(&state.refusals()[0]);
     refusals.count(
         names::RefusedOp::Subscribe,

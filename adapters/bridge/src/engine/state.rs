@@ -211,6 +211,8 @@ struct Entry {
     recalled: bool,
     /// Whether the destination has turned the message back before.
     retried: bool,
+    /// Whether the last attempt had an unknown outcome.
+    may_have_arrived: bool,
     /// Attempts that may have reached the destination.
     attempts: u32,
     /// Connection losses with this message in flight.
@@ -507,6 +509,7 @@ impl RouteCore {
             source,
             recalled: false,
             retried: false,
+            may_have_arrived: false,
             attempts: 0,
             losses: 0,
             admitted_at: now,

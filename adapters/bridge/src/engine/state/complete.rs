@@ -138,6 +138,7 @@ impl RouteCore {
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
         self.attempt_time.record_many(took, 1);
         entry.attempts += u32::from(!matches!(class, Class::Unavailable | Class::NoSubscriber));
+        entry.may_have_arrived = class == Class::Indeterminate;
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
         match class {
             Class::Delivered => {
@@ -182,6 +183,7 @@ impl RouteCore {
             self.leave_sink(index, false, now);
             self.counters.indeterminate += 1;
             self.entries[index].attempts += 1;
+            self.entries[index].may_have_arrived = true;
             if self.is_final(index, Class::Indeterminate) {
                 self.finish(index, Outcome::Indeterminate, now);
             } else {

@@ -81,7 +81,8 @@ impl RouteCore {
                 dedup_id,
             };
             entry.sent_at = Some(now);
-            self.counters.duplicates_possible += u64::from(entry.attempts > 0);
+            self.counters.duplicates_possible +=
+                u64::from(std::mem::take(&mut entry.may_have_arrived));
             out.push(Delivery {
                 id: DeliveryId { serial, index },
                 envelope: Arc::clone(&entry.envelope),
