@@ -58,7 +58,7 @@ delivery = "at-most-once"
 name = "to-archive"
 from = {{ broker = "mosquitto", filter = "archive/#", qos = 1 }}
 to = {{ weida = "/archive", pattern = "publish" }}
-delivery = "at-most-once"
+on_unroutable = "drop"
 
 [[route]]
 name = "to-devices"
