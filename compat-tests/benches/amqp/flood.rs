@@ -80,7 +80,7 @@ pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64
 /// To the gateway's listener and on to a path without subscribers: the most that this client can do.
 pub(crate) async fn into_nothing(library: Library, window: Duration) -> Result<f64, String> {
     let onward = r#"to = { weida = "/bench", pattern = "publish" }
-delivery = "at-most-once""#;
+on_unroutable = "drop""#;
     let (_gateway, at) = routed(onward, "1MiB").await;
     flood(library, at.port(), "bench", window).await
 }

@@ -4,6 +4,9 @@ use weida_testkit::{NatsServer, NatsVersion, Process, bin};
 
 use crate::world::{Gateway, PATIENCE, finish};
 
+const BAD_NAMES: &str =
+    r#"weida_gateway_route_dead_lettered_total{route="weida-to-mqtt",cause="bad_name"}"#;
+
 /// `mosquitto_pub -t plant/7/temp -m 21.5 -q 1` makes `weida sub` print it with topic `plant.7.temp`.
 #[tokio::test(flavor = "multi_thread")]
 async fn done_when_1_a_message_crosses_from_mqtt_to_weida() {
@@ -78,13 +81,14 @@ async fn done_when_2_a_message_crosses_from_weida_to_mqtt() {
     let long = vec![b'x'; 3 << 20];
     let (code, _, stderr) = finish(&weida, &["send", &to_mqtt], &long).await;
     assert_eq!(code, Some(3), "{stderr}");
-    let refused =
-        r#"weida_gateway_listener_refused_total{listener="weida",op="publish",cause="bad_name"}"#;
-    gateway.metric_reaches(refused, 1.0).await;
+
+    // MQTT has no empty topic.
+    finish(&weida, &["send", &to_mqtt], b"no topic").await;
+    gateway.metric_reaches(BAD_NAMES, 1.0).await;
     assert!(
         gateway
             .process
-            .line("has no topic", PATIENCE)
+            .line("the name is empty", PATIENCE)
             .await
             .is_some(),
         "the reason is logged"
@@ -93,7 +97,7 @@ async fn done_when_2_a_message_crosses_from_weida_to_mqtt() {
 }
 
 /// One message with a topic or a content type that Mosquitto's clients close over: they stay connected, the
-/// sender is told where it can be, and the next message arrives. Named loss N17.
+/// message is dead-lettered, and the next message arrives. Named loss N17.
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_n17_a_weida_peer_disconnects_nobody() {
     let gateway = Gateway::quickstart(&[]).await;
@@ -116,9 +120,7 @@ async fn mqtt_n17_a_weida_peer_disconnects_nobody() {
         // A short message may be away before the refusal comes: this or that, the subscriber stays.
         let _told: Result<(), weida::Error> = pusher.send_with(meta(topic), b"x").await;
     }
-    let refused =
-        r#"weida_gateway_listener_refused_total{listener="weida",op="publish",cause="bad_name"}"#;
-    gateway.metric_reaches(refused, 4.0).await;
+    gateway.metric_reaches(BAD_NAMES, 4.0).await;
     let odd = meta("cmd.next").with_content_type("text\nplain");
     pusher.send_with(odd, b"here").await.unwrap();
     assert!(subscriber.line("cmd/next here", PATIENCE).await.is_some());

@@ -161,7 +161,7 @@ async fn scenario_23_a_recorded_hop_is_the_parent_of_the_next_one() {
                 "messaging.destination.name",
             ];
             let said = keys.map(|key| span[key].as_str().unwrap());
-            assert_eq!(said, [name, system, &SAMPLED[3..35], parent, "t.x"]);
+            assert_eq!(said, [name, system, &SAMPLED[3..35], parent, "t/x"]);
             assert!(span["start"].as_u64() <= span["end"].as_u64());
             parent = span["id"].as_str().unwrap();
         }
