@@ -181,8 +181,8 @@ async fn scenario_23_a_recorded_hop_is_the_parent_of_the_next_one() {
     hop.publish(&["-t", "t/nobody"]).await;
     hop.gateway.process.stop(PATIENCE).await.unwrap();
     assert_eq!(
-        last_hop(&collector, 5).await[2]["error.type"],
-        "no_subscriber"
+        last_hop(&collector, 5).await[2]["weida.outcome"],
+        "filtered"
     );
     println!("15 spans of 5 hops over gRPC, TLS and HTTP; none of 7 other messages");
 }
