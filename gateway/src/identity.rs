@@ -248,3 +248,10 @@ pub(crate) fn make_folder(folder: &Path) -> std::io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.create(folder)
 }
+
+/// Returns the gateway's ID: the first eight bytes of its fingerprint.
+pub(crate) fn gateway_id(fingerprint: Fingerprint) -> weida_bridge::GatewayId {
+    let mut id = [0; 8];
+    id.copy_from_slice(&fingerprint.as_bytes()[..8]);
+    weida_bridge::GatewayId(id)
+}

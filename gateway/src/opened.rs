@@ -173,7 +173,7 @@ impl Opened {
             leaving: Mutex::default(),
             asked: Notify::new(),
             termini,
-            own: crate::supervisor::gateway_id(state.fingerprint()),
+            own: crate::identity::gateway_id(state.fingerprint()),
         }));
         let seam = fabric.seam();
         let compared = this.compare(config, &[], &HashSet::new())?;

@@ -22,7 +22,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
-use weida_bridge::{Fabric as _, GatewayId, Scope};
+use weida_bridge::{Fabric as _, Scope};
 use weida_core::Fingerprint;
 use weida_mqtt::Stored;
 
@@ -239,7 +239,7 @@ async fn run(
     let former = former.and_then(|it| it.fingerprint().ok());
     let identity = identity::load_or_create(&config.identity).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let own = gateway_id(fingerprint);
+    let own = crate::identity::gateway_id(fingerprint);
     let terms = weida_side::Terms::new(&config.identity, identity);
     let runtime = weida_side::runtime().map_err(fatal)?;
     let cut = CancellationToken::new();
@@ -505,13 +505,6 @@ fn dump(state: &State) {
         }
         warn!(code = "LIF009", %route, "state dump");
     }
-}
-
-/// The mark of this gateway: the first eight bytes of its fingerprint (`gateway.md` 8.2).
-pub(crate) fn gateway_id(fingerprint: Fingerprint) -> GatewayId {
-    let mut id = [0; 8];
-    id.copy_from_slice(&fingerprint.as_bytes()[..8]);
-    GatewayId(id)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida::Identity;
@@ -19,7 +20,15 @@ use crate::world::PATIENCE;
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
 
 pub(crate) fn free_address() -> SocketAddr {
-    FreePort::take().unwrap().release().unwrap()
+    static RESERVED: std::sync::Mutex<Vec<TcpSocket>> = std::sync::Mutex::new(Vec::new());
+    let address = FreePort::take().unwrap().release().unwrap();
+    // A bound socket that does not listen lets the gateway listen on the port, and keeps the system
+    // from assigning it again before the gateway starts or while it is down.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(address).unwrap();
+    RESERVED.lock().unwrap().push(socket);
+    address
 }
 
 pub(crate) struct Gateway {

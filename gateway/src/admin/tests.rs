@@ -384,15 +384,15 @@ async fn obs_1_the_weida_side_is_exported() {
     shows("weida_gateway_peer_connections{direction=\"dialled\"} 0.0");
 
     let route = &Arc::clone(&state.routes()[0]);
-    deliver_after(route, Outcome::Indeterminate).await;
+    deliver_after(route, Outcome::Unavailable).await;
     let refusals = &Arc::clone(&state.refusals()[0]);
     refusals.count(
         names::RefusedOp::Subscribe,
         names::RefusedCause::NotAuthorized,
     );
     for line in [
-        "route_retries_total{route=\"up\",cause=\"disconnected\"} 1",
-        "route_indeterminate_total{route=\"up\"} 1",
+        "route_retries_total{route=\"up\",cause=\"refused\"} 1",
+        "route_indeterminate_total{route=\"up\"} 0",
         "route_dropped_total{route=\"up\",cause=\"refused_by_destination\"} 0",
         "route_copies_dropped_total{route=\"up\",cause=\"declined\"} 0",
         "route_copies_dropped_total{route=\"up\",cause=\"subscriber_queue\"} 0",
