@@ -239,7 +239,7 @@ async fn run(
     let former = former.and_then(|it| it.fingerprint().ok());
     let identity = identity::load_or_create(&config.identity).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let own = crate::identity::gateway_id(fingerprint);
+    let own = identity::gateway_id(fingerprint);
     let terms = weida_side::Terms::new(&config.identity, identity);
     let runtime = weida_side::runtime().map_err(fatal)?;
     let cut = CancellationToken::new();
