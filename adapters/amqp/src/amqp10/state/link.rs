@@ -119,6 +119,9 @@ pub(super) struct Incoming {
     pub(super) watched_above: usize,
     /// Of a larger message only the size is kept.
     pub(super) max_held_bytes: usize,
+    /// Whether up to another window of transfers is accepted without credit. RabbitMQ 3 does not
+    /// subtract the transfers in transit from new credit.
+    pub(super) tolerates_overdraft: bool,
     /// Of those that are held: their sender aborted or settled them after they were handed on.
     forgotten: Vec<u32>,
 }
@@ -165,6 +168,7 @@ impl Incoming {
             window: accepted.credit,
             stopped: false,
             paused: false,
+            tolerates_overdraft: false,
             max_message_bytes: accepted.max_message_bytes,
             unsettled_only: accepted.unsettled_only,
             partial: None,
@@ -281,7 +285,8 @@ impl Incoming {
     }
 
     fn begin(&mut self, transfer: &Transfer) -> Result<Partial, Broken> {
-        if self.credit == 0 {
+        let may_overdraw = self.tolerates_overdraft && self.held < self.window.saturating_mul(2);
+        if self.credit == 0 && !may_overdraw {
             let why = "received a transfer without link credit";
             return Err(Broken(Condition::TransferLimitExceeded, why));
         }
@@ -293,7 +298,7 @@ impl Incoming {
             let why = "the first transfer of a message requires delivery-id and delivery-tag";
             return Err(Broken(Condition::InvalidField, why));
         };
-        self.credit -= 1;
+        self.credit = self.credit.saturating_sub(1);
         self.count = self.count.wrapping_add(1);
         Ok(Partial {
             id,

@@ -14,9 +14,12 @@ impl Connection {
     }
 
     /// Messages on this link that have more than so many bytes are delivered without them, to be settled like any other.
+    ///
+    /// This is for links from a broker, so it also tolerates a broker that overdraws its credit.
     pub fn pass_over_above(&mut self, link: LinkId, bytes: usize) {
         if let Some(Link::In(incoming)) = self.link_mut(link) {
             incoming.max_held_bytes = bytes;
+            incoming.tolerates_overdraft = true;
         }
     }
 
