@@ -147,7 +147,7 @@ fn r7_a_zeromq_subscriber_names_what_it_drops() {
     );
 }
 
-/// Two ways over the same names: loop marks come back from brokers of both MQTT versions. `[gateway.md 8.2]`
+/// In a two-way bridge, loop marks come back from brokers of both MQTT versions.
 #[test]
 fn gateway_8_2_circles_past_weida_are_found() {
     let both = |broker: &str, names: &str| {

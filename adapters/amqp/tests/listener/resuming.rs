@@ -230,7 +230,7 @@ async fn amqp_8_another_configuration_loses_nothing() {
     world.stop().await;
 }
 
-/// What cannot be written down is not taken: its link is detached, and the route keeps the message. [amqp 16]
+/// If the store refuses a message, its link is detached and the route keeps the message.
 #[tokio::test]
 async fn amqp_16_a_full_store_promises_nothing() {
     let store = Arc::new(MemoryStore::new(1000, 4096));
@@ -319,7 +319,7 @@ async fn amqp_4_what_is_undeliverable_here_goes_elsewhere() {
         (payload(&message), message.header.delivery_count),
         (&b"bad"[..], 1)
     );
-    // Now nobody is left who would take it.
+    // No remaining receiver accepts it.
     other.dispose(id, elsewhere).await;
     let rejected = Outcome::Refused(Refusal::Rejected);
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), rejected);

@@ -134,7 +134,7 @@ async fn amqp_16_sigterm_publish_waits_for_confirmations() {
     world.end(peer).await;
 }
 
-/// An exchange that is gone, and a `user-id` that is not ours. [amqp 20.2] [amqp 21 A-6]
+/// Covers a deleted exchange, and a `user-id` that differs from the gateway's login.
 #[tokio::test]
 async fn amqp_16_deleted_publish_fails_its_message_at_once() {
     let (mut world, probe) = World::writing(|_| {}).await;

@@ -151,7 +151,7 @@ pub enum DeadLetterTarget {
     Source,
     /// Nowhere. The route stops until an operator resumes it.
     Stop,
-    /// Nowhere. It is counted as dropped, and its source is told.
+    /// Nowhere. It is counted as dropped and rejected to its source.
     Discard,
 }
 

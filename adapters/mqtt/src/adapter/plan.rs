@@ -279,7 +279,7 @@ impl Core {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The routes toward clients. One whose sink is taken goes on as it is.
+    /// The routes toward clients. A route whose sink is already taken is unchanged.
     pub(super) fn egress(
         &self,
         config: &Config,

@@ -48,7 +48,7 @@ impl Requester {
     }
 }
 
-/// A request of ours that waits for a reply from a client of the broker.
+/// An outgoing request that waits for a reply from a client of the broker.
 struct PendingRequest {
     completer: Completer,
     id: DeliveryId,

@@ -6,7 +6,7 @@ use crate::codec::ReasonCode;
 use crate::io::{RefusedPublish, Verdict};
 use crate::metrics::Cause;
 
-/// Returns what the publisher is told about its message on one route.
+/// Converts one route's result to the publisher's acknowledgement.
 pub(super) fn verdict(ack: &Ack) -> Verdict {
     match ack.action {
         AckAction::Acknowledge if found_no_receiver(&ack.outcome) => Verdict::Nobody,

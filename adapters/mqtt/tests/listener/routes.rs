@@ -421,7 +421,7 @@ async fn route_calls_outlive_their_client() {
 }
 
 /// Clients that leave their messages in front of a full route and go do not fill our memory: what finds no place was not
-/// acknowledged. QoS 0 waits for nobody longer than ever. [gateway 10]
+/// acknowledged. The wait limit for QoS 0 does not change.
 #[tokio::test]
 async fn mqtt_8_1_what_clients_leave_in_front_of_a_full_route_is_bounded() {
     let fabric = MemoryFabric::new();

@@ -155,7 +155,7 @@ async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
     world.stop().await;
 }
 
-/// Faster than anybody reads: what found no room in front of the route is counted, every one. [nats 1]
+/// Every message that a full route drops is counted.
 #[tokio::test]
 async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
     const MESSAGES: u64 = 100_000;

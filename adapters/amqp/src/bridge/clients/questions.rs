@@ -1,6 +1,6 @@
 //! Requests that wait for a reply from an AMQP 1.0 responder.
 //!
-//! Each request carries the reply address and a correlation ID that nobody can guess. The reply may
+//! Each request carries the reply address and an unguessable correlation ID. The reply may
 //! arrive on any link or connection.
 
 use std::collections::HashMap;

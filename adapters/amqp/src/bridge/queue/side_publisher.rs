@@ -1,4 +1,4 @@
-//! What a route that reads a queue publishes itself: replies. [amqp 7]
+//! Publishes the replies to requests that a route reads from a queue.
 //!
 //! On the connection that publishes, never on the one that reads: a broker short of memory stops reading the former, and the
 //! acknowledgements of the latter must go on.
