@@ -63,8 +63,8 @@ impl Renewer {
         self.0.local_addrs()
     }
 
-    /// Checks a configuration, reads its files and binds its new addresses. The `fabric` has its routes; of an egress route that
-    /// goes on as it is the sink is taken already.
+    /// Validates a configuration, reads its files and binds its new addresses. `fabric` has its
+    /// routes. The sink of an unchanged route is already taken.
     ///
     /// # Errors
     ///

@@ -99,8 +99,8 @@ impl Published {
 
     /// Returns whether the message stays in flight.
     ///
-    /// One that only a stalled subscriber has stays too if turning it back helps nobody, or would
-    /// hold up its topic for the other members of a shared subscription.
+    /// A message held only by a stalled subscriber also stays if returning it frees no other
+    /// subscriber, or would block its topic for the other members of a shared subscription.
     fn is_pending(&self, status: Status, other_subscribers: impl FnOnce() -> bool) -> bool {
         status.is_awaited()
             || (status.is_open()
