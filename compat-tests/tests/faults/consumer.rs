@@ -209,7 +209,7 @@ async fn zmq(
     options.security = security.clone();
     let socket = SubSocket::with_options(&weida_zmq::Context::new(), options)?;
     socket.subscribe(prefix)?;
-    socket.connect(&format!("tcp://{address}"))?;
+    socket.connect(format!("tcp://{address}"))?;
     loop {
         flows.arrived(socket.recv().await?.frames().last().unwrap());
     }

@@ -83,7 +83,7 @@ impl Producer {
             }
             Self::Zmq(address, topic) => {
                 let socket = weida_zmq::PubSocket::new(&weida_zmq::Context::new())?;
-                socket.bind(&format!("tcp://{address}"))?;
+                socket.bind(format!("tcp://{address}"))?;
                 loop {
                     for payload in next_burst(flow).await {
                         let frames = [(*topic).to_owned(), payload];
