@@ -244,13 +244,6 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
             value(state, r#"route_redials_total{route="push"}"#),
             Some(0.0)
         );
-        for (series, wanted) in [
-            (r#"route_outbox_messages{route="push"}"#, 0.0),
-            (r#"route_outbox_bytes{route="push"}"#, 0.0),
-            (r#"route_outbox_dropped_total{route="push"}"#, 0.0),
-        ] {
-            assert_eq!(value(state, series), Some(wanted), "{series}");
-        }
         let (identity, address) = (first.identity.clone(), first.address.to_string());
         first.runtime.shutdown().await;
         reaches(state, r#"route_state{route="push",state="retrying"}"#, 1.0).await;

@@ -137,10 +137,7 @@ metrics! {
     ROUTE_ATTEMPT: Histogram "route_attempt_seconds" [ROUTE] "Duration of each delivery attempt.";
     ROUTE_REFUSED: Counter "route_refused_total" [ROUTE, CAUSE] "Transfers, requests and subscriptions of weida peers refused at the route's path.";
     ROUTE_REDIALS: Counter "route_redials_total" [ROUTE] "Reconnects to the route's weida destination or publisher.";
-    ROUTE_OUTBOX_MESSAGES: Gauge "route_outbox_messages" [ROUTE] "Messages queued in the route's weida outbox.";
-    ROUTE_OUTBOX_BYTES: Gauge "route_outbox_bytes" [ROUTE] "Payload bytes queued in the route's weida outbox.";
     ROUTE_REPORTS_LOST: Counter "route_reports_lost_total" [ROUTE, CAUSE] "Delivery reports that could not be sent to weida pushers, by cause.";
-    ROUTE_OUTBOX_DROPPED: Counter "route_outbox_dropped_total" [ROUTE] "Messages dropped from the route's weida outbox.";
     LOOP_SUPPRESSED: Counter "loop_suppressed_total" [ROUTE, HOW] "Messages dropped by loop detection.";
     NAMES_RESPELLED: Counter "names_respelled_total" [ROUTE] "Topic names that changed because they have no reversible mapping.";
 
@@ -385,8 +382,7 @@ mod tests {
              route_dead_letters_removed_total(route) route_oldest_age_seconds(route) \
              route_conservation_difference(route) route_state(route,state) route_breaker_state(route,state) \
              route_tenant(route,tenant) route_latency_seconds(route) route_attempt_seconds(route) \
-             route_refused_total(route,cause) route_redials_total(route) route_outbox_messages(route) \
-             route_outbox_bytes(route) route_reports_lost_total(route,cause) route_outbox_dropped_total(route)"
+             route_refused_total(route,cause) route_redials_total(route) route_reports_lost_total(route,cause)"
         );
         assert_eq!(
             of("listener_").join(" "),

@@ -53,7 +53,6 @@ pub struct SourceHandle {
     active: Option<Box<Active>>,
     options: SourceOptions,
     suspended: bool,
-    paused: bool,
 }
 
 struct Active {
@@ -74,7 +73,6 @@ impl SourceHandle {
             active: None,
             options,
             suspended: false,
-            paused: false,
         }
     }
 
@@ -121,9 +119,9 @@ impl SourceHandle {
             shared.core.offer(active.id, &mut active.pushed, now);
             shared.register_source(active.id, cx.waker());
             let backlog = shared.core.poll_source(active.id, out, &mut admitted);
-            (backlog, shared.core.is_suspended(), shared.core.is_paused())
+            (backlog, shared.core.is_suspended())
         });
-        let Some((backlog, suspended, paused)) = polled else {
+        let Some((backlog, suspended)) = polled else {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         };
@@ -137,8 +135,7 @@ impl SourceHandle {
         }
         let acks = out.len() - acks_before;
         active.outstanding -= acks;
-        let changed = (self.suspended, self.paused) != (suspended, paused);
-        (self.suspended, self.paused) = (suspended, paused);
+        let changed = std::mem::replace(&mut self.suspended, suspended) != suspended;
         if acks > 0 || backlog.0 < backlog_before || changed {
             Poll::Ready(())
         } else {
@@ -196,12 +193,6 @@ impl SourceHandle {
     #[must_use]
     pub const fn is_suspended(&self) -> bool {
         self.suspended
-    }
-
-    /// Returns whether the route was paused at the last poll.
-    #[must_use]
-    pub const fn is_paused(&self) -> bool {
-        self.paused
     }
 
     /// Takes back the redeliverable messages that are not at the sink, and reports them as

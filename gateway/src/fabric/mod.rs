@@ -443,7 +443,6 @@ impl<'a> Builder<'a> {
         let link = dialled.link.clone();
         match &dialled.endpoint {
             Endpoint::Pusher(pusher) => {
-                handle.set_pusher(Arc::clone(pusher));
                 let sink = PushSink {
                     route,
                     pusher: Arc::clone(pusher),

@@ -1,7 +1,6 @@
 //! The series of one route, and the refusals of one weida listener.
 
 use tokio::time::Instant;
-use weida::Pusher;
 use weida_bridge::metrics::{
     self as names, BreakerState, CopyDropCause, RefusedCause, RefusedOp, ReportLossCause,
     RetryCause, RouteState,
@@ -80,8 +79,6 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
             route.reports().lost(cause),
         );
     }
-    let given_up = route.pusher().map_or(0, Pusher::dropped);
-    counter(names::ROUTE_OUTBOX_DROPPED, plain, given_up);
     for (cause, count) in copies_dropped(route) {
         counter(
             names::ROUTE_COPIES_DROPPED,
@@ -99,11 +96,6 @@ pub(super) fn route(page: &mut Page, route: &RouteHandle) {
     let letters = route.letters();
     let held = letters.map_or(0, |it| it.held().0);
     gauge(names::ROUTE_DEAD_LETTERS, plain, held as f64);
-    let outbox = route.pusher();
-    let waiting = outbox.map_or(0, Pusher::outbox_messages);
-    gauge(names::ROUTE_OUTBOX_MESSAGES, plain, waiting as f64);
-    let waiting = outbox.map_or(0, Pusher::outbox_bytes);
-    gauge(names::ROUTE_OUTBOX_BYTES, plain, waiting as f64);
     gauge(
         names::ROUTE_OLDEST_AGE,
         plain,

@@ -14,7 +14,7 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida::{Publisher, Pusher};
+use weida::Publisher;
 use weida_bridge::body::Streaming;
 use weida_bridge::engine::{self, Ends, RateLimiter, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
@@ -93,7 +93,6 @@ pub struct RouteHandle {
     shared: Arc<RouteShared>,
     ends: Ends,
     publishers: OnceLock<Arc<[Arc<Publisher>]>>,
-    pusher: OnceLock<Arc<Pusher>>,
 }
 
 #[derive(Debug)]
@@ -145,7 +144,6 @@ impl RouteHandle {
             shared,
             ends,
             publishers: OnceLock::new(),
-            pusher: OnceLock::new(),
         })
     }
 
@@ -291,16 +289,6 @@ impl RouteHandle {
 
     pub(crate) fn set_publishers(&self, publishers: Arc<[Arc<Publisher>]>) {
         self.publishers.get_or_init(|| publishers);
-    }
-
-    /// Returns the pusher of a route that pushes to weida.
-    #[must_use]
-    pub fn pusher(&self) -> Option<&Pusher> {
-        self.pusher.get().map(|pusher| &**pusher)
-    }
-
-    pub(crate) fn set_pusher(&self, pusher: Arc<Pusher>) {
-        self.pusher.get_or_init(|| pusher);
     }
 
     /// Returns the age of the oldest message in memory or in the spool.

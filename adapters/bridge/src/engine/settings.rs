@@ -26,6 +26,9 @@ pub struct RouteSettings {
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
     /// from blocking others even if `overflow` is not [`Overflow::Spill`].
     pub can_spool: bool,
+    /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine then
+    /// does not look for deliverable messages behind it.
+    pub fixed_destination: bool,
     /// Whether delivered messages are kept for replay.
     pub remember: bool,
     /// Which messages keep their order.
@@ -71,6 +74,7 @@ impl Default for RouteSettings {
             overflow: Overflow::Block,
             store_first: false,
             can_spool: false,
+            fixed_destination: false,
             remember: false,
             ordering: Ordering::None,
             timeout: None,

@@ -280,7 +280,13 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
             [1]
         );
     }
+    // The new consumer may be the one that they wait for.
     route.sink.set_has_consumers(true);
+    sleep(SECOND).await;
+    assert_eq!(route.engine.counters().queued, 2);
+    route
+        .answer(Outcome::Dropped(DropCause::NoSubscriber))
+        .await;
     sleep(SECOND).await;
     route.store.set_full(false);
     sleep(SECOND).await;
@@ -371,6 +377,45 @@ async fn stalled_route_spools_what_it_holds() {
     let stored = [1, 2, 3].map(|tag| (tag, AckAction::Acknowledge, Outcome::Stored));
     assert_eq!(route.acks().await, stored);
     assert_eq!(route.accept_all().await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_stall_does_not_move_the_source_queue_into_the_spool() {
+    for (fixed_destination, taken) in [(true, 10..=10), (false, 50..=70)] {
+        let mut route = Route::new(|s| s.fixed_destination = fixed_destination);
+        let end = Instant::now() + SECOND * 3600;
+        let mut queue = 1..=200;
+        while Instant::now() < end {
+            if !route.source.is_suspended() {
+                let prefetch = 10 - route.source.outstanding();
+                route.send("a", queue.by_ref().take(prefetch));
+            }
+            route.answer(Outcome::Unavailable).await;
+            route.acks().await;
+        }
+        let delivered = queue.start() - 1;
+        assert!(taken.contains(&delivered), "{delivered}");
+        assert!(route.source.is_suspended());
+        assert_eq!(route.accept_all().await, Vec::from_iter(1..=delivered));
+        route.acks().await;
+        assert!(!route.source.is_suspended());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_looks_behind_a_full_window_of_messages_without_a_subscriber() {
+    for (fixed_destination, spooled) in [(true, 0), (false, 3)] {
+        let mut route = Route::new(|s| s.fixed_destination = fixed_destination);
+        let end = Instant::now() + SECOND * 20;
+        route.send("absent", 1..=3);
+        while Instant::now() < end {
+            route
+                .answer(Outcome::Dropped(DropCause::NoSubscriber))
+                .await;
+        }
+        assert_eq!(route.acks().await.len(), spooled);
+        assert_eq!(route.accept_all().await, [1, 2, 3]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -135,6 +135,8 @@ impl RouteConfig {
                 (overflow, _) => overflow,
             },
             store_first: self.is_settled_by_store(),
+            fixed_destination: route.topic.is_static()
+                || (self.to.weida().is_some() && self.pattern == Pattern::Push),
             ordering: self.flow.ordering,
             timeout: route.timeout.filter(|_| !route.is_request),
             silent_after: self.attempt_timeout,

@@ -167,6 +167,7 @@ impl World {
         if random.random_bool(0.15) {
             settings.on_unroutable = Unroutable::DeadLetter;
         }
+        settings.fixed_destination = random.random_bool(0.15);
         let mut world = Self {
             fault,
             trace,
@@ -233,6 +234,9 @@ impl World {
                 ];
                 let key = self.random.random_range(0..KEYS);
                 self.consumers[key] = states[self.random.random_range(0..4)];
+                if self.settings.fixed_destination {
+                    self.consumers = [self.consumers[key]; KEYS];
+                }
                 self.log(format_args!("consumers: {:?}", self.consumers));
                 self.report_sink();
             }
@@ -260,7 +264,7 @@ impl World {
         self.log(format_args!("repair, with sleeper: {with_sleeper}"));
         (self.store_fails, self.letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
-        if with_sleeper {
+        if with_sleeper && !self.settings.fixed_destination {
             self.consumers[SLEEPER] = Consumer::Absent;
         }
         self.paused = false;
@@ -399,6 +403,7 @@ impl World {
         self.disruptions += 1;
         self.settings = RouteSettings {
             on_unroutable: self.settings.on_unroutable,
+            fixed_destination: self.settings.fixed_destination,
             ..draw_settings(&mut self.random)
         };
         let old = self.epoch;
@@ -594,7 +599,7 @@ impl World {
     // The destination, and the sink that writes to it.
 
     fn sink_state(&self) -> SinkState {
-        let any = self.consumers.contains(&Consumer::Present);
+        let any = self.consumers.contains(&Consumer::Present) && !self.settings.fixed_destination;
         SinkState {
             connection: match self.connected {
                 true => ConnectionState::Connected,

@@ -281,6 +281,7 @@ impl RouteCore {
         };
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
         let parks = parks && (is_held || !drops) && !self.is_at_most_once(&offer.envelope);
+        let is_parked = is_parked && (spills || parks || self.may_look_ahead(now));
         let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
             || is_parked;

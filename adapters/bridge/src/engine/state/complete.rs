@@ -313,6 +313,7 @@ impl RouteCore {
         entry.retried = true;
         let (key, seq, losses) = (entry.key, entry.seq, entry.losses);
         let (backoff, is_connected) = (self.settings.backoff, self.is_connected());
+        let (has_consumers, last_delivery) = (self.sink.has_consumers, self.last_delivery);
         let state = self.key_state(key);
         let is_first_failure = !std::mem::replace(&mut state.settling, true);
         state.queue.insert(seq, index);
@@ -335,10 +336,12 @@ impl RouteCore {
             if cause == WaitCause::Unavailable && is_connected {
                 state.cautious_until = Some(until + CAUTION);
             }
+            let since = previous.map_or(now, |wait| wait.since);
             state.wait = Some(Wait {
                 cause,
                 reason,
-                since: previous.map_or(now, |wait| wait.since),
+                since,
+                others_had_consumers: has_consumers.unwrap_or(last_delivery > Some(since)),
                 until,
                 failures: failures.saturating_add(1),
             });

@@ -98,6 +98,8 @@ pub(super) struct Wait {
     pub(super) since: Instant,
     pub(super) until: Instant,
     pub(super) failures: u32,
+    /// Whether other keys could be delivered when the last probe failed.
+    pub(super) others_had_consumers: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::{Queue, WaitCause};
+use super::keys::{Queue, Wait, WaitCause};
 use super::{Entry, LetterStep, Offer, Phase, RouteCore, Row, State};
 use crate::engine::settings::Overflow;
 use crate::engine::store::{
@@ -30,6 +30,13 @@ use crate::source::AckAction;
 const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// How long a key may wait before it is parked.
 const PARK_AFTER: Duration = Duration::from_secs(2);
+/// How long a key may have no subscriber before it is parked, if the sink cannot tell whether other
+/// keys have one.
+const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
+/// The most messages that are spooled in search of a deliverable one.
+const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
+/// For how long a delivery suggests that other messages can be delivered too.
+const DELIVERY_IS_RECENT: Duration = Duration::from_secs(15 * 60);
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
@@ -551,27 +558,41 @@ impl RouteCore {
         }
     }
 
-    /// Returns whether a key that waits for a consumer may be keeping others from theirs.
-    fn blocks_others(&self, cause: WaitCause, since: Instant, now: Instant) -> bool {
-        let others_flow = self.last_delivery.is_some_and(|at| at > since);
-        since + PARK_AFTER <= now
+    /// Returns whether the source may have deliverable messages behind those that wait. If not, a
+    /// route that blocks leaves the rest at its source instead of moving it to the spool.
+    pub(super) fn may_look_ahead(&self, now: Instant) -> bool {
+        let is_delivering = self
+            .last_delivery
+            .is_some_and(|at| now < at + DELIVERY_IS_RECENT);
+        let is_spool_small = self.spool.messages < LOOK_AHEAD
+            && self.spool.bytes < self.settings.buffer_bytes as u64;
+        self.sink.has_consumers == Some(true)
+            || (!self.settings.fixed_destination && (is_delivering || is_spool_small))
+    }
+
+    /// Returns whether a waiting key may be keeping others from their consumers.
+    fn may_block_others(&self, wait: &Wait, now: Instant) -> bool {
+        let others_flow = self.last_delivery.is_some_and(|at| at > wait.since);
+        wait.since + PARK_AFTER <= now
             && self.is_connected()
-            && match (cause, self.sink.has_consumers) {
+            && match (wait.cause, self.sink.has_consumers) {
                 (WaitCause::Unavailable | WaitCause::NoSubscriber, Some(any)) => any,
-                (WaitCause::NoSubscriber, None) => others_flow,
+                (WaitCause::NoSubscriber, None) => {
+                    others_flow || wait.since + LOOK_AHEAD_AFTER <= now
+                }
                 (WaitCause::Unavailable, None) | (WaitCause::ConnectionLost, _) => false,
             }
     }
 
-    /// Parks the keys that block others, and returns whether any key is parked.
+    /// Parks the keys that may block others, and returns whether any key is parked.
     fn park_keys(&mut self, now: Instant) -> bool {
-        let blocking = self.keys.states.iter().filter(|(_, state)| {
-            let wait = state.wait.as_ref();
-            wait.is_some_and(|wait| self.blocks_others(wait.cause, wait.since, now))
-        });
-        for key in blocking.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.key_state(key).parked = true;
+        let may_park = self.may_look_ahead(now);
+        let mut states = std::mem::take(&mut self.keys.states);
+        for state in states.values_mut() {
+            let blocks = |wait| self.may_block_others(wait, now);
+            state.parked = may_park && (state.parked || state.wait.as_ref().is_some_and(blocks));
         }
+        self.keys.states = states;
         self.keys.states.values().any(|state| state.parked)
     }
 
@@ -611,7 +632,8 @@ impl RouteCore {
         for state in self.keys.states.values() {
             if let Some(wait) = &state.wait
                 && wait.cause == WaitCause::NoSubscriber
-                && self.blocks_others(wait.cause, wait.since, now)
+                && wait.others_had_consumers
+                && self.may_block_others(wait, now)
             {
                 let first_skipped = state.skipped.first().copied().unwrap_or(u64::MAX);
                 let entries = state

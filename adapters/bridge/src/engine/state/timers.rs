@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Entry, Phase, RouteCore, State};
+use super::{Entry, Phase, RouteCore, Source, State};
 use crate::engine::breaker::CircuitBreaker;
 use crate::engine::settings::Overflow;
 use crate::outcome::{DropCause, Outcome};
@@ -61,13 +61,22 @@ pub(super) struct Outage {
 enum Suspension {
     /// Ends when the destination connects.
     Disconnected,
-    /// Ends when a message is delivered.
+    /// The route has spooled what it held. Ends when a message is delivered, or may be deliverable.
+    Spooled,
+    /// The route could not spool what it held. Ends when a message is delivered.
     Stalled,
 }
 
 impl Outage {
     pub(super) const fn is_suspended(&self) -> bool {
         self.suspension.is_some()
+    }
+
+    fn waits_for_progress(&self) -> bool {
+        matches!(
+            self.suspension,
+            Some(Suspension::Spooled | Suspension::Stalled)
+        )
     }
 
     pub(super) fn is_stalled(&self) -> bool {
@@ -109,7 +118,7 @@ impl RouteCore {
     pub(super) fn needs_ticks(&self) -> bool {
         let may_suspend = self.outage.disconnected_at.is_some() && !self.outage.was_suspended;
         let may_suspend = may_suspend && !self.spools_outages() && self.phase == Phase::Running;
-        !self.entries.is_empty() || may_suspend || self.outage.is_stalled()
+        !self.entries.is_empty() || may_suspend || self.outage.waits_for_progress()
     }
 
     fn tick(&mut self, now: Instant) {
@@ -193,7 +202,7 @@ impl RouteCore {
     pub(super) fn note_progress(&mut self) {
         self.outage.was_suspended = false;
         self.outage.stuck_since = None;
-        if self.outage.is_stalled() {
+        if self.outage.waits_for_progress() {
             self.set_suspension(None);
         }
     }
@@ -210,7 +219,12 @@ impl RouteCore {
     fn update_suspension(&mut self, now: Instant) {
         let can_spool = self.settings.can_spool && self.spool.exists && !self.spool.is_failing();
         let can_go_on = self.entries.is_empty() || (can_spool && self.letters.is_empty());
-        if self.outage.is_stalled() && can_go_on {
+        let may_resume = match self.outage.suspension {
+            Some(Suspension::Spooled) => self.wants_more(now),
+            Some(Suspension::Stalled) => can_go_on,
+            Some(Suspension::Disconnected) | None => false,
+        };
+        if may_resume {
             self.set_suspension(None);
         }
         if self.outage.is_suspended() {
@@ -221,18 +235,31 @@ impl RouteCore {
         if is_down && !self.outage.was_suspended && !self.spools_outages() {
             return self.set_suspension(Some(Suspension::Disconnected));
         }
-        if self.sources.iter().all(|(_, source)| source.entries == 0) {
+        let holds = |(_, source): (_, &Source)| source.entries > 0 || !source.backlog.is_empty();
+        if self.entries.is_empty() || !self.sources.iter().any(holds) {
             self.outage.stuck_since = None;
         } else if *self.outage.stuck_since.get_or_insert(now) + STALLED_AFTER <= now {
             if !self.is_connected() {
-                self.set_suspension(Some(Suspension::Disconnected));
-            } else if can_spool && self.request_rows(|_| true) {
-                // The source keeps consuming, because its next message may be deliverable.
-                self.outage.stuck_since = None;
-            } else if !can_go_on {
+                return self.set_suspension(Some(Suspension::Disconnected));
+            }
+            let is_spooling = can_spool && self.request_rows(|_| true);
+            if !is_spooling && !can_go_on {
                 self.set_suspension(Some(Suspension::Stalled));
+            } else if self.wants_more(now) {
+                self.outage.stuck_since = None;
+            } else {
+                self.set_suspension(Some(Suspension::Spooled));
             }
         }
+    }
+
+    /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.
+    fn wants_more(&self, now: Instant) -> bool {
+        let can_admit =
+            self.spool.cursor == self.next_seq && self.has_room(self.settings.buffer_bytes / 2);
+        (self.entries.is_empty() && self.spool.messages == 0)
+            || self.spools_outages()
+            || (can_admit && self.may_look_ahead(now))
     }
 
     fn set_suspension(&mut self, suspension: Option<Suspension>) {

@@ -278,10 +278,10 @@ impl<'a> Session<'a> {
                 self.sink.metrics.unroutable.add(1);
                 self.sink.pacing.on_confirmed(key);
                 // A routing key without a queue must not hold up the keys that have one.
-                let has_other_keys = !self.sink.config.route.topic.is_static();
-                self.sink
-                    .handle
-                    .set_has_consumers(self.has_routed && has_other_keys);
+                if self.has_routed {
+                    let has_other_keys = !self.sink.config.route.topic.is_static();
+                    self.sink.handle.set_has_consumers(has_other_keys);
+                }
                 (Outcome::Dropped(DropCause::NoSubscriber), reason)
             }
             Ok(Answer::Refused) => {
