@@ -87,7 +87,9 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
         gateway.get("routes/out")["state"].clone()
     };
     assert_eq!(state_after(0), "flowing");
+    assert_eq!(gateway.get("status")["state"], "ready");
     assert_eq!(state_after(0x87), "failing");
+    assert_eq!(gateway.get("status")["state"], "degraded");
     let error = || gateway.get("routes/out")["last_error"]["message"].to_string();
     until(|| error().contains("NotAuthorized (0x87)"));
     until(|| {

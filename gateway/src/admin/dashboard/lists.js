@@ -31,7 +31,7 @@ export function routeList() {
     key: route.name,
     cells: [h("a", { href: `#routes/${encodeURIComponent(route.name)}` }, route.name), state(route.state), route.reason && words(route.reason), `${rate(route.received_per_second)} / ${rate(route.delivered_per_second)}`, brief(route.in_flight + route.queued), time(route.latency_p99_seconds), brief(lostOf(route)), route.delivery],
   }));
-  return panel("Routes", search("Name, state or reason"), table("Routes", ["Name", "State", "Reason", "In / out (msg/s)", "In flight", "p99 latency", "Dropped", "Delivery guarantee"], rows, "No matching routes."));
+  return panel("Routes", search("Name, state or reason"), table("Routes", ["Name", "State", "Reason", "In / out (msg/s)", "Pending", "p99 latency", "Dropped", "Delivery guarantee"], rows, "No matching routes."));
 }
 
 function endOf(id) {

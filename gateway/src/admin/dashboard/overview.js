@@ -30,7 +30,7 @@ function cards() {
     card("Received", rate(received.at(-1)), "msg/s", `${now("received_bytes")}/s`, spark(received, known.beats)),
     card("Delivered", rate(delivered.at(-1)), "msg/s", `${now("delivered_bytes")}/s`, spark(delivered, known.beats)),
     card("Dropped in the last minute", brief(lost), "", `${brief(sum(all.map(lostOf)))} since startup`, dropped.some(Boolean) && spark(dropped, known.beats, "bad")),
-    card("In flight", brief(waiting), "", waiting > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
+    card("Pending", brief(waiting), "", waiting > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
     card("Dead letters", brief(dead), "", dead > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none"));
 }
 
@@ -77,7 +77,7 @@ function drops() {
       h("a", { href: `#routes/${encodeURIComponent(row.name)}` }, row.name), bar(row.causes, longest), h("span", { class: "number" }, count(of(row)))))), legend(causes));
 }
 
-const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["requeued", "Requeued"], ["waiting", "In flight"]];
+const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["requeued", "Requeued"], ["waiting", "Pending"]];
 
 /** The law that every message ends in one place: since startup; Unaccounted should be 0. */
 export function conservation(all) {

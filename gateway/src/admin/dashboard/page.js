@@ -27,11 +27,9 @@ const place = () => {
 function header() {
   const it = known.status;
   const finger = it.fingerprint.replace("sha256:", "");
-  const hasFailingRoute = it.routes.some((route) => ["failing", "broken"].includes(route.state));
-  const state = it.state === "ready" && hasFailingRoute ? "degraded" : it.state;
   return [
     h("a", { class: "brand", href: "#" }, h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }), h("h1", {}, it.name)),
-    h("span", { class: `ready ${state}`, "data-key": "state" }, state),
+    h("span", { class: `ready ${it.state}`, "data-key": "state" }, it.state),
     h("dl", {}, [["Uptime", time(it.uptime_seconds)], ["Version", it.version], ["Config generation", String(it.generation)]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
       h("div", { "data-key": "key" }, h("dt", {}, "Fingerprint"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-act": "key", "data-name": it.fingerprint, title: "Show the full fingerprint" }, `${finger.slice(0, 8)}…`)))),
     h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-act": "forget" }, "Sign out"),

@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_bridge::metrics::RouteState;
 
 use super::brokers::BrokerInfo;
 use super::listeners::BoundView;
@@ -35,7 +36,8 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
-    /// `starting`, `ready`, `unready` (see `/readyz` for the reason) or `draining`.
+    /// `starting`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
+    /// `/readyz` for the reason) or `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
@@ -64,16 +66,19 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn of(state: &State) -> Self {
         let now = Instant::now();
+        let routes = state.routes();
+        let is_degraded = routes
+            .iter()
+            .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
         let word = if state.is_draining() {
             "draining"
         } else if state.is_ready() {
-            "ready"
+            if is_degraded { "degraded" } else { "ready" }
         } else if state.is_started() {
             "unready"
         } else {
             "starting"
         };
-        let routes = state.routes();
         Self {
             schema: 1,
             state: word.to_owned(),
