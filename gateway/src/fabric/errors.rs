@@ -54,7 +54,8 @@ impl Failure {
             codes::UNKNOWN_ENDPOINT => unavailable("the peer has no route at this path"),
             NOT_AUTHORIZED => Self::refused(
                 Refusal::NotAuthorized,
-                "the peer has no grant that lets this gateway's key publish to this path",
+                "the peer has no grant that lets this gateway's key publish to this path; add one \
+                 there, then run `routes dead replay`",
             ),
             codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),
             TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),

@@ -49,12 +49,12 @@ const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
 const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
 const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_META_BYTES + (64 << 10);
 
-/// The position of a transfer among those of one push sink.
+/// The position of a transfer among those of one push sink and ordering key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Sequence {
-    /// A random ID of the sink.
-    pub(super) sender: u64,
-    /// Counts from 0, and starts again when the sink has no unconfirmed transfer.
+    /// Identifies the sink and the key.
+    pub(super) id: u64,
+    /// Counts from 0, and starts again when the key has no unconfirmed transfer.
     pub(super) number: u64,
 }
 
@@ -69,8 +69,8 @@ impl Encoded {
     /// Adds what a gateway needs to keep this message in order.
     pub(super) fn order(&mut self, key: u64, sequence: Option<Sequence>) {
         insert(&mut self.meta.extensions, ORDERING_KEY, key);
-        if let Some(Sequence { sender, number }) = sequence {
-            let items = vec![ExtensionItem::Uint(sender), ExtensionItem::Uint(number)];
+        if let Some(Sequence { id, number }) = sequence {
+            let items = vec![ExtensionItem::Uint(id), ExtensionItem::Uint(number)];
             insert(&mut self.meta.extensions, SEQUENCE, items);
         }
     }
@@ -288,9 +288,7 @@ pub(super) fn ordering_key(meta: &IncomingMeta) -> Option<u64> {
 /// Returns the position of a transfer whose sender resends it until it is reported.
 pub(super) fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
     match *meta.extension(SEQUENCE)?.as_list()? {
-        [ExtensionItem::Uint(sender), ExtensionItem::Uint(number)] => {
-            Some(Sequence { sender, number })
-        }
+        [ExtensionItem::Uint(id), ExtensionItem::Uint(number)] => Some(Sequence { id, number }),
         _ => None,
     }
 }

@@ -14,6 +14,7 @@ pub(super) use self::push::PushSink;
 pub(super) use self::request::RequestSink;
 use super::errors::Failure;
 use super::extension::{Encoded, Encoder, needs_gateway};
+use crate::config::valid::Unroutable;
 use crate::route::RouteHandle;
 
 /// The most deliveries that a sink takes from its route at once.
@@ -32,11 +33,28 @@ impl PublishSink {
         self.sink.set_state(ConnectionState::Connected);
         let mut encoder = Encoder::new(self.route.config());
         let path = self.publishers.first().map_or("", |first| first.path());
+        let waits = self.route.config().on_unroutable == Unroutable::Retry;
         let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
         let publish_all = async {
             while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
+                // The keys that nobody took a message of. Later ones must not overtake it.
+                let mut turned_back: Vec<(u64, Outcome)> = Vec::new();
                 for delivery in batch.drain(..) {
+                    if let Some((_, outcome)) =
+                        turned_back.iter().find(|(key, _)| *key == delivery.key)
+                    {
+                        outcomes.push((delivery.id, outcome.clone()));
+                        continue;
+                    }
                     match publish(&self.publishers, &mut encoder, &delivery) {
+                        Ok(Outcome::Fanned { copies: 0, dropped }) if waits => {
+                            let outcome = match dropped {
+                                0 => Outcome::Fanned { copies: 0, dropped },
+                                _ => Outcome::Unavailable,
+                            };
+                            turned_back.push((delivery.key, outcome.clone()));
+                            outcomes.push((delivery.id, outcome));
+                        }
                         Ok(outcome) => outcomes.push((delivery.id, outcome)),
                         Err(failure) => failure.complete(&self.sink, delivery.id, path),
                     }
@@ -66,6 +84,15 @@ fn publish(
         Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
         None => envelope.payload.clone(),
     };
+    let overflows = || -> u64 {
+        let drops = publishers
+            .iter()
+            .filter_map(|publisher| publisher.dropped_on(topic));
+        drops
+            .map(|drops| drops.subscriber_budget + drops.subscriber_queue)
+            .sum()
+    };
+    let overflows_before = prefix.is_some().then(overflows);
     let (mut copies, mut dropped) = (0, 0);
     for publisher in publishers {
         let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
@@ -75,7 +102,8 @@ fn publish(
         copies += published.copies;
         dropped += published.dropped;
     }
-    if prefix.is_some() && copies == 0 && dropped > 0 {
+    // Only a gateway's buffer can overflow with a wrapped message.
+    if copies == 0 && dropped > 0 && overflows_before.is_some_and(|before| before == overflows()) {
         return Err(needs_gateway(envelope));
     }
     Ok(Outcome::Fanned { copies, dropped })

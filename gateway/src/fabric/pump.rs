@@ -6,6 +6,7 @@
 
 mod pull;
 mod reply;
+mod sequences;
 mod subscribe;
 
 use weida_bridge::SourceHandle;

@@ -2,13 +2,24 @@
 
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::sleep;
-use weida_bridge::{Envelope, Outcome, Refusal};
+use weida_bridge::body::Length;
+use weida_bridge::{Envelope, Fabric as _, Outcome, Refusal, RouteId};
 
 use crate::world::{ANY_PEER, Gate, TestSink, eventually, message, within};
 
 /// Longer than `attempt_timeout` and the backoff of [`site`].
 const OUTAGE: Duration = Duration::from_millis(600);
+
+pub(crate) const AMQP_LISTENER: &str = r#"
+[[listen]]
+name = "amqp"
+protocol = "amqp10"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+max_message_bytes = "2MiB"
+"#;
 
 pub(crate) fn hub_route(name: &str, rest: &str) -> String {
     format!(
@@ -243,6 +254,19 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renaming_the_route_of_the_hub_keeps_order() {
+    let mut hub = hub().await;
+    let site = site(&hub).await;
+    let mut messages = numbered(20);
+    let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
+    eventually("the hub has them", || hub.row("r").received == 10).await;
+    hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER));
+    let _rest = site.offer("r", messages);
+    expect_in_order(&mut hub.sink("renamed"), 20).await;
+    assert_eq!(first.await, vec![Outcome::Accepted; 10]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_route_does_not_stall_its_neighbour() {
     let hub = Gate::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
     hub.route("stalled").engine().set_paused(true);
@@ -261,4 +285,87 @@ async fn stalled_route_does_not_stall_its_neighbour() {
     let sent = site.offer("r", numbered(20));
     expect_in_order(&mut hub.sink("r"), 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_message_does_not_wait_for_another_key() {
+    let two_places = r#"buffer = { messages = 1 }
+in_flight = 1
+delivery = "at-most-once"
+overflow = "reject""#;
+    let hub = Gate::start(&(hub_route("r", two_places) + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let site = site(&hub).await;
+    let topics = ["plant.a", "plant.held", "plant.refused"];
+    let sent = site.offer("r", topics.map(|topic| message(topic, "x")));
+    let is_refused = || site.state("r").1.contains("cannot take messages");
+    eventually("the refusal", is_refused).await;
+    sink.accept().await;
+    let held = within("a delivery", sink.next()).await;
+    eventually("the resend", || hub.row("r").queued == 1).await;
+    held.settle(Outcome::Receipt);
+    assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
+    assert_eq!(sent.await, vec![Outcome::Accepted; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streamed_body_keeps_its_place_and_delays_no_other_key() {
+    let hub = hub().await;
+    let mut sink = hub.sink("r");
+    let site = Gate::start(&format!(
+        r#"{AMQP_LISTENER}
+[[route]]
+name = "r"
+from = {{ listen = "amqp", address = "up" }}
+to = {{ weida = "{}", pattern = "push" }}
+max_message_bytes = "2MiB"
+"#,
+        hub.url("/r")
+    ))
+    .await;
+    let source = site.fabric.source(&RouteId::new("r")).unwrap();
+    let place = source.streaming().unwrap().place().unwrap();
+    let (send_piece, piece) = oneshot::channel();
+    let pieces = futures_util::stream::once(async { Ok(piece.await.unwrap()) });
+    let mut streamed = message("plant.7", "");
+    place
+        .body(Length::Exactly(4), pieces)
+        .into_envelope(&mut streamed);
+    let (before, after) = (message("plant.7", "before"), message("plant.7", "after"));
+    let sent = site.offer("r", [before, streamed, after, message("plant.8", "other")]);
+    assert_eq!(sink.accept().await.payload, "before");
+    assert_eq!(sink.accept().await.payload, "other");
+    let _other = site.offer("r", [message("plant.8", "meanwhile")]);
+    assert_eq!(sink.accept().await.payload, "meanwhile");
+    send_piece.send("body".into()).unwrap();
+    assert_eq!(sink.accept().await.payload, "body");
+    assert_eq!(sink.accept().await.payload, "after");
+    assert_eq!(sent.await, vec![Outcome::Accepted; 4]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_that_expires_at_the_hub_is_expired_at_the_site() {
+    let hub = hub().await;
+    let site = site(&hub).await;
+    site.reached("r").await;
+    let mut short_lived = message("plant.7", "x");
+    short_lived.expires_at = Some(short_lived.received_at + 4 * OUTAGE);
+    assert_eq!(site.send("r", short_lived).await, Outcome::Expired);
+    assert_eq!(hub.row("r").expired, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_sites_with_the_same_names_keep_their_own_order() {
+    let hub = hub().await;
+    let mut sink = hub.sink("r");
+    let sites = [site(&hub).await, site(&hub).await];
+    let _sent = sites.each_ref().map(|site| site.offer("r", numbered(50)));
+    let mut next = [0; 2];
+    for _ in 0..100 {
+        let received = sink.accept().await;
+        let key = received.peer.and_then(|peer| peer.key());
+        let next = &mut next[usize::from(key == Some(sites[1].key))];
+        assert_eq!(number(&received), *next);
+        *next += 1;
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Level, Outcome, Refusal, Trace};
 
+use crate::chain::AMQP_LISTENER;
 use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
 
 fn publish_route() -> String {
@@ -174,6 +175,58 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
         let transfer = within("the push", puller.recv()).await.unwrap();
         crate::reported::report(transfer, weida::Acknowledgement::Accepted, None).await;
         assert_eq!(sent.await, [Outcome::Accepted]);
+    }
+}
+
+/// Without a report, only the stream's stop code reveals the path, as with version 0.2.
+#[tokio::test]
+async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
+    let peer = Peer::new();
+    let binding = peer.bind(0).await;
+    let url = peer.url(&binding, "/late");
+    let gate = Gate::start(&dialled("push", &url, r#"ack_on = "receipt""#)).await;
+    let sent = gate.offer("up", (0..3).map(|_| message("plant.1", "x")));
+    let says_why = || gate.state("up").1.contains("no route at this path");
+    eventually("the reason", says_why).await;
+    let puller = peer.listener.puller("/late").unwrap();
+    for _ in 0..3 {
+        let transfer = within("the push", puller.recv()).await.unwrap();
+        assert_eq!(transfer.collect(1).await.unwrap(), b"x");
+    }
+    assert_eq!(sent.await, vec![Outcome::Receipt; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_waits_for_an_absent_or_slow_subscriber() {
+    let long = format!("plant.{}", "x".repeat(300));
+    for topic in ["plant.7", &long] {
+        let route = r#"
+[[route]]
+name = "up"
+from = { listen = "amqp", address = "up" }
+to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
+"#;
+        let gate = Gate::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
+        // Together they exceed a subscriber's buffer.
+        let numbered = (0..12).map(|number| message(topic, vec![number; 1 << 20]));
+        let sent = gate.offer("up", numbered);
+        let says_why = || gate.state("up").1.contains("no matching subscriber");
+        eventually("the reason", says_why).await;
+        let subscriber = Gate::start(&format!(
+            r##"
+[[route]]
+name = "down"
+from = {{ weida = "{}", pattern = "subscribe", filter = "#" }}
+to = {{ listen = "mqtt" }}
+"##,
+            gate.url("/feed")
+        ))
+        .await;
+        let mut sink = subscriber.sink("down");
+        for number in 0..12 {
+            assert_eq!(sink.accept().await.payload[0], number);
+        }
+        assert!(sent.await.iter().all(|outcome| outcome.reached().is_some()));
     }
 }
 

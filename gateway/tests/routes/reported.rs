@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, CursorLevel, Cursors, IncomingTransfer, Pusher, TransferMeta};
 use weida_bridge::metrics::{RefusedCause, RefusedOp, RouteState};
-use weida_bridge::{Outcome, Refusal};
+use weida_bridge::{DropCause, Outcome, Refusal};
 
 use crate::world::{ANY_PEER, Gate, Peer, TestSink, eventually, message, within};
 
@@ -85,9 +85,9 @@ async fn silent_peer_is_named_in_the_state_and_gets_one_copy() {
     assert_eq!(gate.state("up"), (RouteState::Flowing, String::new()));
 }
 
-/// A gateway of version 0.2 ends its reports like this when it shuts down.
+/// A gateway of version 0.2 ends its reports like this whenever it cannot deliver.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_report_causes_one_resend_on_its_connection() {
+async fn incomplete_report_is_named_in_the_state_and_never_dead_lettered() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
@@ -99,9 +99,61 @@ async fn incomplete_report_causes_one_resend_on_its_connection() {
     }
     let copy = tokio::time::timeout(Duration::from_millis(500), puller.recv());
     assert!(copy.await.is_err());
-    binding.disconnect(gate.key);
-    report(next().await, Acknowledgement::Accepted, None).await;
+    let third = next().await;
+    let reason = gate.state("up").1;
+    assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
+    report(third, Acknowledgement::Accepted, None).await;
     assert_eq!(sent.await, [Outcome::Accepted]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn report_below_the_ordered_level_causes_no_copy_on_its_connection() {
+    let peer = Peer::new();
+    let puller = peer.listener.puller("/in").unwrap();
+    let binding = peer.bind(0).await;
+    let route = push_route(&peer.url(&binding, "/in"), r#"ack_on = "processed""#);
+    let gate = Gate::start(&route).await;
+    let sent = gate.offer("up", [message("plant.7", "21.5")]);
+    let next = async || within("the push", puller.recv()).await.unwrap();
+    report(next().await, Acknowledgement::Accepted, None).await;
+    let names_level = || gate.state("up").1.contains("make it report `processed`");
+    eventually("the state", names_level).await;
+    assert!(puller.recv().now_or_never().is_none());
+    binding.disconnect(gate.key);
+    report(next().await, Acknowledgement::Processed, None).await;
+    assert_eq!(sent.await, [Outcome::Processed]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_that_the_peer_closes_over_does_not_stop_the_route() {
+    // The larger one exceeds the stream window, so the connection ends while it is written.
+    for bytes in [4, 1 << 20] {
+        let peer = Peer::new();
+        let puller = peer.listener.puller("/in").unwrap();
+        let binding = peer.bind(0).await;
+        let gate = Gate::start(&push_route(&peer.url(&binding, "/in"), "")).await;
+        let poison = message("plant.poison", vec![0; bytes]);
+        let sent = gate.offer("up", [poison, message("plant.7", "21.5")]);
+        let serve = async {
+            loop {
+                let transfer = puller.recv().await.unwrap();
+                if transfer.meta().topic.as_deref() == Some("plant.poison") {
+                    binding.disconnect(gate.key);
+                    continue;
+                }
+                let mut reporter = transfer.reporter().unwrap();
+                if transfer.collect(4).await.is_ok() {
+                    reporter.report(ACCEPTED, 4).await.unwrap();
+                    reporter.finish().await.unwrap();
+                }
+            }
+        };
+        let given_up = Outcome::Dropped(DropCause::AttemptsExhausted);
+        tokio::select! {
+            outcomes = sent => assert_eq!(outcomes, [given_up, Outcome::Accepted]),
+            () = serve => {}
+        }
+    }
 }
 
 // === the gateway reports ===

@@ -4,7 +4,8 @@
 //! the transport's receipt or the peer's report. Neither wait has a timeout: a message is sent
 //! again only after the peer has refused it or the connection has ended.
 
-use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
 use weida_bridge::{
-    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, Refusal,
-    SinkHandle,
+    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
 };
 
 use super::super::dial::Link;
@@ -29,10 +29,11 @@ use crate::route::RouteHandle;
 
 /// How long a peer that is not a gateway may send no report before the route's state says so.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long a resent message waits before it is rejected, after a peer that is not a current
-/// gateway has ended its report without a result. Gateways of version 0.2 do that when they shut
-/// down, and then close the connection.
-const CLOSE_GRACE: Duration = Duration::from_secs(10);
+/// How long a resent message waits for its next attempt, after a peer that is not a current gateway
+/// has ended its report without a result. That peer may have delivered every copy.
+const RESEND_DELAY: Duration = Duration::from_secs(10);
+/// How long a peer that is not a current gateway has to refuse a path, besides two round trips.
+const PATH_CHECK: Duration = Duration::from_millis(200);
 
 /// Pushes a route's messages to one address.
 pub(in crate::fabric) struct PushSink {
@@ -59,7 +60,6 @@ impl PushSink {
         let confirm = |written: Written| Either::Left(written.confirm());
         loop {
             if writing.is_terminated() && unconfirmed.is_empty() {
-                state.restart_sequence();
                 if state.is_closed {
                     return;
                 }
@@ -71,13 +71,14 @@ impl PushSink {
                 && let Some(push) = state.next_push(&mut encoder)
             {
                 if push.delivery.envelope.body.is_some() {
-                    // A body arrives at its source's pace, and must not delay other messages.
+                    // A body arrives at its source's pace, and must not delay other keys.
                     let sent = async move { push.write(pusher, link).await.confirm().await };
                     unconfirmed.push(Either::Right(Box::pin(sent)));
                     continue;
                 }
                 writing.set(push.write(pusher, link).fuse());
                 if let Some(written) = writing.as_mut().now_or_never() {
+                    state.note_written(&written);
                     unconfirmed.push(confirm(written));
                 }
             }
@@ -100,7 +101,10 @@ impl PushSink {
                     let link_state = link_states.borrow_and_update().clone();
                     state.link_changed(link_state, pusher.peers_have_capability());
                 }
-                written = &mut writing => unconfirmed.push(confirm(written)),
+                written = &mut writing => {
+                    state.note_written(&written);
+                    unconfirmed.push(confirm(written));
+                }
                 () = &mut silence, if may_be_silent => match state.is_closed {
                     // The next sink, whose `ack_on` may suit this peer, resends the messages.
                     true => return,
@@ -127,16 +131,30 @@ struct PushState {
     ack_on: AckOn,
     unsent: VecDeque<Delivery>,
     delivered: Vec<(DeliveryId, Outcome)>,
-    sequence: Sequence,
+    /// The keys that have unconfirmed transfers.
+    keys: HashMap<u64, KeyTransfers>,
+    /// Distinguishes the sequences of this sink from those of others on the same connection.
+    sender: u64,
     is_connected: bool,
     is_gateway: bool,
-    /// A gateway has not taken a message, so it refuses all later ones of this sequence.
-    is_sequence_broken: bool,
+    /// The peer has had time to refuse the path since it connected or last turned a message back.
+    is_path_checked: bool,
     /// The peer has reported a message on this connection.
     has_reported: bool,
     /// The route's state says that the peer sends no reports.
     is_silent: bool,
     is_closed: bool,
+}
+
+/// The unconfirmed transfers of one ordering key.
+#[derive(Default)]
+struct KeyTransfers {
+    unconfirmed: usize,
+    next_number: u64,
+    /// A streamed body is among the transfers or in `waiting`. It is sent alone to keep its place.
+    has_body: bool,
+    /// Messages that wait until all transfers are confirmed.
+    waiting: Vec<Delivery>,
 }
 
 impl PushState {
@@ -148,13 +166,11 @@ impl PushState {
             ack_on,
             unsent: VecDeque::new(),
             delivered: Vec::new(),
-            sequence: Sequence {
-                sender: rand::random(),
-                number: 0,
-            },
+            keys: HashMap::new(),
+            sender: rand::random(),
             is_connected: false,
             is_gateway: false,
-            is_sequence_broken: false,
+            is_path_checked: false,
             has_reported: false,
             is_silent: false,
             is_closed: false,
@@ -162,7 +178,7 @@ impl PushState {
     }
 
     const fn room(&self) -> usize {
-        match self.is_connected && !self.is_sequence_broken {
+        match self.is_connected {
             true => BATCH,
             false => 0,
         }
@@ -175,15 +191,14 @@ impl PushState {
             && !self.has_reported
     }
 
-    /// Starts a new sequence. No transfer may be unconfirmed.
-    const fn restart_sequence(&mut self) {
-        self.sequence.number = 0;
-        self.is_sequence_broken = false;
+    const fn note_written(&mut self, written: &Written) {
+        // Only writing a payload reveals that the peer has stopped the stream.
+        self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
     }
 
     fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
         self.is_connected = matches!(state, ConnectionState::Connected);
-        (self.has_reported, self.is_silent) = (false, false);
+        (self.has_reported, self.is_silent, self.is_path_checked) = (false, false, false);
         if self.is_connected {
             self.is_gateway = is_gateway;
             self.sink.set_preserves_order(is_gateway);
@@ -207,6 +222,15 @@ impl PushState {
     fn next_push(&mut self, encoder: &mut Encoder<'_>) -> Option<Push> {
         loop {
             let delivery = self.unsent.pop_front()?;
+            let is_streamed = delivery.envelope.body.is_some();
+            if self.is_gateway
+                && let Some(key) = self.keys.get_mut(&delivery.key)
+                && (is_streamed || key.has_body)
+            {
+                key.has_body = true;
+                key.waiting.push(delivery);
+                continue;
+            }
             let mut encoded = match encoder.encode(&delivery.envelope) {
                 Ok(encoded) => encoded,
                 Err(failure) => {
@@ -224,50 +248,84 @@ impl PushState {
                 let meta = encoded.meta.with_report(levels);
                 encoded.meta = meta.with_report_mode(ReportMode::FinalOnly);
             }
-            if self.is_gateway && delivery.envelope.body.is_none() {
-                encoded.order(delivery.key, level.map(|_| self.sequence));
-                self.sequence.number += 1;
+            let key = self.keys.entry(delivery.key).or_default();
+            if self.is_gateway {
+                let sequence = Sequence {
+                    id: self.sender ^ delivery.key,
+                    number: key.next_number,
+                };
+                encoded.order(delivery.key, level.map(|_| sequence));
+                key.next_number += 1;
+                key.has_body = is_streamed;
             }
+            key.unconfirmed += 1;
+            let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
             return Some(Push {
                 delivery,
                 encoded,
                 ack_on: self.ack_on,
                 to_gateway: self.is_gateway,
+                checks_path: !is_checked && !is_streamed,
             });
         }
     }
 
-    fn complete(&mut self, results: impl Iterator<Item = (DeliveryId, Result<Outcome, Failure>)>) {
-        let mut must_resend = false;
-        for (id, result) in results {
+    fn complete(&mut self, results: impl Iterator<Item = Confirmation>) {
+        for Confirmation { id, key, result } in results {
             match result {
                 Ok(outcome) => self.delivered.push((id, outcome)),
                 Err(failure) => {
-                    if failure == Failure::Draining {
-                        self.link.set_draining(&self.url);
-                    }
-                    must_resend |= !matches!(failure, Failure::Final(..));
+                    self.turn_back(key, &failure);
                     failure.complete(&self.sink, id, &self.url);
+                }
+            }
+            if let Entry::Occupied(mut transfers) = self.keys.entry(key) {
+                transfers.get_mut().unconfirmed -= 1;
+                if transfers.get().unconfirmed == 0 {
+                    for delivery in transfers.remove().waiting.into_iter().rev() {
+                        self.unsent.push_front(delivery);
+                    }
                 }
             }
         }
         if !self.delivered.is_empty() {
-            self.has_reported = true;
+            (self.has_reported, self.is_path_checked) = (true, true);
             if std::mem::take(&mut self.is_silent) {
                 self.sink.set_state(ConnectionState::Connected);
             }
             self.sink.complete(self.delivered.drain(..));
         }
-        if must_resend {
-            self.is_sequence_broken = self.is_gateway && report_level(self.ack_on).is_some();
-            self.return_unsent();
+    }
+
+    /// Returns the unsent messages that would overtake the resend of a failed message of `key`.
+    fn turn_back(&mut self, key: u64, failure: &Failure) {
+        match failure {
+            Failure::Draining => {
+                self.link.set_draining(&self.url);
+                self.return_unsent();
+            }
+            Failure::Lost => self.return_unsent(),
+            Failure::Unavailable(_) | Failure::Final(Outcome::Indeterminate, _) => {
+                self.is_path_checked = false;
+                let transfers = self.keys.get_mut(&key).into_iter();
+                let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
+                let mut ids: Vec<_> = waiting.map(|delivery| delivery.id).collect();
+                self.unsent.retain(|delivery| {
+                    ids.extend((delivery.key == key).then_some(delivery.id));
+                    delivery.key != key
+                });
+                self.sink
+                    .complete(ids.into_iter().map(|id| (id, Outcome::Unavailable)));
+            }
+            Failure::Final(..) => {}
         }
     }
 
     fn return_unsent(&mut self) {
-        let unsent = self.unsent.drain(..).map(|delivery| delivery.id);
+        let waiting = self.keys.values_mut().flat_map(|key| key.waiting.drain(..));
+        let unsent = waiting.chain(self.unsent.drain(..));
         self.sink
-            .complete(unsent.map(|id| (id, Outcome::Unavailable)));
+            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
     }
 }
 
@@ -287,6 +345,9 @@ struct Push {
     encoded: Encoded,
     ack_on: AckOn,
     to_gateway: bool,
+    /// Whether to pause between header and payload. A peer refuses a path by stopping the stream,
+    /// which its sender does not see once the transport has acknowledged the whole transfer.
+    checks_path: bool,
 }
 
 impl Push {
@@ -310,6 +371,12 @@ impl Push {
                 Err(error) => return Err(Failure::of_error(&error, None)),
             };
             cursors = transfer.cursors();
+            if self.checks_path {
+                let connections = pusher.connection_stats();
+                let transports = connections.iter().filter_map(|stats| stats.transport);
+                let rtt = transports.map(|transport| transport.path.rtt).max();
+                Box::pin(sleep(PATH_CHECK + 2 * rtt.unwrap_or_default())).await;
+            }
             let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
             if let (Ok(()), Some(body)) = (&written, &envelope.body) {
                 let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
@@ -322,13 +389,19 @@ impl Push {
             }
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
-            finished.map_err(|error| Failure::of_error(&error, stop))
+            let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
+            finished.map_err(|error| match error {
+                // The peer cannot have the message, but may have closed the connection over it.
+                Error::ConnectionLost(_) if may_be_poison && stop.is_none() => Failure::Lost,
+                error => Failure::of_error(&error, stop),
+            })
         };
         Written {
             receipt: receipt.await,
             cursors,
             bytes: bytes as u64,
             id: self.delivery.id,
+            key: self.delivery.key,
             is_resend: self.delivery.attempt > 0,
             ack_on: self.ack_on,
             to_gateway: self.to_gateway,
@@ -342,14 +415,22 @@ struct Written {
     cursors: Option<Cursors>,
     bytes: u64,
     id: DeliveryId,
+    key: u64,
     is_resend: bool,
     ack_on: AckOn,
     to_gateway: bool,
 }
 
+/// The result of a transfer.
+struct Confirmation {
+    id: DeliveryId,
+    key: u64,
+    result: Result<Outcome, Failure>,
+}
+
 impl Written {
     /// Waits until the peer has taken the message, or never will on this connection.
-    async fn confirm(self) -> (DeliveryId, Result<Outcome, Failure>) {
+    async fn confirm(self) -> Confirmation {
         let receipt = async {
             let receipt = self.receipt?;
             if self.ack_on == AckOn::Sent {
@@ -380,7 +461,8 @@ impl Written {
             }
             other => other,
         });
-        (self.id, result)
+        let (id, key) = (self.id, self.key);
+        Confirmation { id, key, result }
     }
 }
 
@@ -425,32 +507,38 @@ impl Report {
         &self,
         receipt: impl Future<Output = Result<Outcome, Failure>>,
     ) -> Result<Outcome, Failure> {
-        if self.from_gateway && self.has_reached(Acknowledgement::Accepted) {
+        let is_accepted = self.has_reached(Acknowledgement::Accepted);
+        if self.from_gateway && is_accepted {
             // Its route has released the message at the highest level that its destination has.
             return Ok(Outcome::Accepted);
         }
         if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
             return Err(Failure::of_code(code));
         }
-        let grace = match self.is_resend {
-            true => CLOSE_GRACE,
-            false => Duration::ZERO,
+        let delay = match (is_accepted, self.is_resend) {
+            // The peer has the message, so this connection gets no second copy.
+            (true, _) => Duration::MAX,
+            (false, true) => RESEND_DELAY,
+            (false, false) => Duration::ZERO,
+        };
+        let waiting = async {
+            tokio::select! {
+                biased;
+                Err(failure) = receipt => failure,
+                () = self.cursors.connection_lost() => Failure::Lost,
+            }
         };
         // Boxed because it is rare, and many reports are awaited at once.
-        let lost = Box::pin(timeout(grace, self.cursors.connection_lost())).await;
-        if let Some(Err(failure)) = receipt.now_or_never() {
+        if let Ok(failure) = Box::pin(timeout(delay, waiting)).await {
             return Err(failure);
         }
-        if lost.is_ok() {
-            return Err(Failure::Lost);
-        }
         let reason = format!(
-            "the peer ended its report without `{:?}`; if it never reports that level, lower ack_on",
+            "the peer ended its delivery report without `{:?}`; make it report that level, or set \
+             ack_on = \"receipt\" (a gateway of version 0.2 does this if it cannot deliver)",
             self.level
         );
-        // The peer may have delivered the message, so it is resent only once.
         Err(match self.is_resend {
-            true => Failure::refused(Refusal::Rejected, reason),
+            true => Failure::Unavailable(reason),
             false => Failure::Final(Outcome::Indeterminate, reason),
         })
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -18,16 +18,15 @@ use super::super::extension::{self, Decoded};
 use super::super::inbound::{self, PayloadReader, ReadError, Received};
 use super::super::streamed;
 use super::super::turns::{Sender, Turn, Turns};
+use super::sequences::Sequences;
 use super::{BATCH, has_room};
 use crate::grants::WeidaGrants;
-use crate::route::RouteHandle;
 use crate::route::report::{Report, ReportQueue};
+use crate::route::{RouteHandle, RouteShared};
 
 /// The most unread transfers that a full route takes from the runtime. Further ones stay with their
 /// connections, which then count against the listener's limits even after they have closed.
 const MAX_UNREAD_WHILE_FULL: usize = 1024;
-/// The most sequences that are tracked. Forgetting one makes its sender resend what is in flight.
-const MAX_SEQUENCES: usize = 8192;
 /// How often unread transfers of lost connections are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,8 +42,9 @@ pub(in crate::fabric) struct PullEndpoint {
 struct Intake {
     unread: Turns<Sender, (IncomingTransfer, Instant)>,
     reader: PayloadReader<Turn>,
-    /// The next number of each intact sequence, by connection and sender.
-    sequences: HashMap<(ConnectionId, u64), u64>,
+    sequences: Sequences<(ConnectionId, u64)>,
+    /// The route that has the earlier messages of those sequences.
+    route: Weak<RouteShared>,
 }
 
 impl PullEndpoint {
@@ -52,7 +52,8 @@ impl PullEndpoint {
         let intake = Intake {
             unread: Turns::new(usize::MAX),
             reader: PayloadReader::default(),
-            sequences: HashMap::new(),
+            sequences: Sequences::default(),
+            route: Weak::new(),
         };
         Self {
             puller,
@@ -114,6 +115,11 @@ impl PullPump {
             next_tag: 0,
         };
         let mut intake = self.puller.intake.lock().await;
+        let route = Arc::downgrade(self.route.shared());
+        if !std::mem::replace(&mut intake.route, route).ptr_eq(&intake.route) {
+            // The previous route may still return messages, which later ones must not overtake.
+            intake.sequences.interrupt_all();
+        }
         source.read(&mut intake, &stop, &superseded).await;
         drop(intake);
         let PullSource {
@@ -238,21 +244,17 @@ impl PullSource<'_, '_> {
     /// Queues a transfer for reading, unless its sender has no grant or it is out of sequence.
     fn accept(&mut self, intake: &mut Intake, transfer: IncomingTransfer, now: Instant) {
         let sequence = extension::sequence(transfer.meta());
-        let sequence = sequence.map(|s| ((transfer.connection(), s.sender), s.number));
-        let expected = sequence.and_then(|(id, _)| intake.sequences.remove(&id));
+        let sequence = sequence.map(|s| ((transfer.connection(), s.id), s.number));
         if !self.grants.may_publish(&transfer, self.puller.path()) {
+            if let Some((id, _)) = sequence {
+                intake.sequences.interrupt(id);
+            }
             self.route.stats().refused(RefusedCause::NotAuthorized);
             return self.refuse(&transfer, NOT_AUTHORIZED);
         }
-        if let Some((id, number)) = sequence {
-            if number != 0 && expected != Some(number) {
-                // An earlier message was refused, and this one must not overtake its resend.
-                return self.refuse(&transfer, codes::CANCELED);
-            }
-            if intake.sequences.len() >= MAX_SEQUENCES {
-                intake.sequences.clear();
-            }
-            intake.sequences.insert(id, number.saturating_add(1));
+        if sequence.is_some_and(|(id, number)| !intake.sequences.advance(id, number)) {
+            // An earlier message was refused, and this one must not overtake its resend.
+            return self.refuse(&transfer, codes::CANCELED);
         }
         let sender = Sender::new(transfer.meta().peer, transfer.connection());
         intake.unread.push(sender, (transfer, now));
@@ -288,15 +290,14 @@ impl PullSource<'_, '_> {
             ..
         } = received;
         let sequence = extension::sequence(transfer.meta());
-        if let Some(id) = sequence.map(|sequence| (transfer.connection(), sequence.sender)) {
+        if let Some(id) = sequence.map(|sequence| (transfer.connection(), sequence.id)) {
             if transfer.is_connection_lost() {
                 // The sender resends it on its next connection.
-                intake.sequences.remove(&id);
                 return;
             }
             if matches!(error, Some(ReadError::Incomplete | ReadError::Stalled)) {
-                intake.sequences.remove(&id);
-            } else if !intake.sequences.contains_key(&id) {
+                intake.sequences.interrupt(id);
+            } else if intake.sequences.is_interrupted(id) {
                 return self.refuse(&transfer, codes::CANCELED);
             }
         }
