@@ -128,9 +128,11 @@ fn full_dead_letter_store_pauses_only_a_source_that_keeps_its_messages() {
         (STREAM, OnFull::Block),
         (CLIENTS, OnFull::Refuse),
         (LINK, OnFull::Refuse),
+        (PULL, OnFull::Refuse),
         (MQTT, OnFull::EvictLargestTopic),
     ] {
-        let on_full = |keys| route(from, TO_PEER, keys).dead_letter.bounds.on_full;
+        let to = if from == PULL { TO_CLIENTS } else { TO_PEER };
+        let on_full = |keys| route(from, to, keys).dead_letter.bounds.on_full;
         assert_eq!(on_full(""), default, "{from}");
         assert_eq!(on_full("dead_letter.on_full = 'block'"), OnFull::Block);
     }

@@ -641,7 +641,7 @@ const DEAD_LETTER: &[Key] = &[
         "on_full",
         Kind::Choice(&[has("block"), has("drop-oldest")]),
         "depends on the source",
-        "What happens when the dead-letter queue is full: the route waits, or the oldest dead letter is removed. By default a queue, a stream or a weida push waits, a client of a listener has the message refused, and from an MQTT broker the oldest dead letters of the topic that uses the most space are evicted.",
+        "What happens when the dead-letter queue is full: the route waits, or the oldest dead letter is removed. By default a queue or a stream waits, a client of a listener or a weida pusher that ordered a report has the message refused, and from an MQTT broker the oldest dead letters of the topic that uses the most space are evicted.",
     ),
     now(
         "asserted",

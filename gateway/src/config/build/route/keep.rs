@@ -149,7 +149,7 @@ pub(super) fn dead_letter(
 const fn default_on_full(ends: &Ends) -> OnFull {
     match &ends.from {
         End::Foreign(ForeignEnd::Broker(_)) => OnFull::EvictLargestTopic,
-        End::Foreign(ForeignEnd::Address(_)) => OnFull::Refuse,
+        End::Weida(_) | End::Foreign(ForeignEnd::Address(_) | ForeignEnd::Zmq(_)) => OnFull::Refuse,
         _ if ends.source_is_queue() => OnFull::Block,
         _ => OnFull::Refuse,
     }
