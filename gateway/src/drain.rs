@@ -61,12 +61,14 @@ pub struct DrainReport {
     pub settled: u64,
     /// Messages that wait in the store for the next start.
     pub spooled: u64,
-    /// Of the unsettled ones, those of at-least-once routes from foreign ends: their sources were not answered, and have them still.
+    /// Messages that were cut and that their sources redeliver.
     pub requeued: u64,
     /// Messages lost with a cause, over the whole life.
     pub dropped: u64,
     /// Messages without an end when the time was over; they were cut.
     pub unsettled: u64,
+    /// Messages that were cut and that neither a source nor the spool has.
+    pub lost: u64,
     /// weida transfers whose receipt came during the drain.
     pub weida_delivered: u64,
     /// weida transfers without a receipt.
@@ -78,10 +80,10 @@ pub struct DrainReport {
 }
 
 impl DrainReport {
-    /// Whether everything came to its own end in time.
+    /// Returns whether no message was lost and every task ended in time.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
-        self.unsettled == 0 && self.tasks_cut == 0
+        self.lost == 0 && self.tasks_cut == 0
     }
 }
 
@@ -173,9 +175,7 @@ impl Ending {
         };
         // An adapter may hand in what it had read until its last moment.
         until(soft, aborted(), finished(routes, false)).await;
-        let Totals {
-            unsettled, owed, ..
-        } = state.totals();
+        let before_cut = state.totals();
         cut.cancel();
         for route in routes {
             route.engine().close();
@@ -201,9 +201,10 @@ impl Ending {
             delivered: totals.delivered,
             settled: settled(&totals),
             spooled: totals.spooled,
-            requeued: owed,
+            requeued: totals.requeued.saturating_sub(before_cut.requeued),
             dropped: totals.dropped,
-            unsettled,
+            unsettled: before_cut.unsettled,
+            lost: totals.dropped.saturating_sub(before_cut.dropped),
             weida_delivered: drained.delivered,
             weida_outstanding: drained.outstanding,
             tasks_cut,

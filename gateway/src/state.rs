@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida::{Binding, Runtime};
 use weida_bridge::pressure::Level;
-use weida_bridge::{Counters, DeliveryClass, Pressure, TurnedAway};
+use weida_bridge::{Counters, Pressure, TurnedAway};
 use weida_core::Fingerprint;
 
 use crate::audit::Audit;
@@ -592,8 +592,8 @@ pub struct Totals {
     pub dropped: u64,
     /// Neither one nor the other yet.
     pub unsettled: u64,
-    /// Those of them that at-least-once sources still have.
-    pub owed: u64,
+    /// Returned to their sources, which redeliver them.
+    pub requeued: u64,
     /// Wait on the disk alone.
     pub spooled: u64,
 }
@@ -608,10 +608,6 @@ impl Totals {
         let unsettled = route.engine().unfinished() as u64;
         self.unsettled += unsettled;
         self.spooled += (row.in_flight + row.queued).saturating_sub(unsettled);
-        // A weida pusher may have let go with its receipt.
-        let config = route.config();
-        if config.route.delivery == DeliveryClass::AtLeastOnce && config.from.foreign().is_some() {
-            self.owed += unsettled;
-        }
+        self.requeued += row.requeued;
     }
 }

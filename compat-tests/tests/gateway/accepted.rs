@@ -119,7 +119,7 @@ async fn d4a_a_pusher_is_told_by_the_gateway() {
 /// Stops a hub with SIGTERM, and starts it at the same address with a grant for every peer.
 async fn restart(mut hub_process: Gateway, folder: &Path) -> Gateway {
     hub_process.process.signal(Signal::Term).unwrap();
-    ended(&mut hub_process, PATIENCE).await;
+    assert_eq!(ended(&mut hub_process, PATIENCE).await, Some(0));
     let bind = hub_process.weida.split_once('@').unwrap().1;
     Gateway::run_in(folder.to_owned(), &hub(bind, "peer:*")).await
 }
