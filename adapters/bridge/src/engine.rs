@@ -107,8 +107,8 @@ pub(crate) struct Shared {
     filter: Option<Arc<dyn RouteFilter>>,
     requests: Option<(RequestService, RequestSettings)>,
     source_state: (ConnectionState, Instant),
-    /// Whether the route was paused by [`Ends::suspend`] and not by an operator.
-    resumes_on_activation: bool,
+    /// Whether the route was paused for a reload, and not by an operator.
+    is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
     /// The sink's task, and whether it wants messages.
     sink: Option<(Waker, bool)>,
@@ -177,7 +177,7 @@ impl Engine {
                 filter: None,
                 requests: None,
                 source_state: (ConnectionState::Connected, now),
-                resumes_on_activation: false,
+                is_paused_for_reload: false,
                 sources: Vec::new(),
                 sink: None,
                 next_sink: None,
@@ -274,7 +274,10 @@ impl Engine {
     /// Pauses or resumes the route, and returns whether that changed anything. A paused route
     /// admits no messages and reads none from its spool, but delivers those in memory.
     pub fn set_paused(&self, paused: bool) -> bool {
-        let changed = self.update(|shared, _| shared.core.set_paused(paused));
+        let changed = self.update(|shared, _| {
+            let was_for_reload = std::mem::take(&mut shared.is_paused_for_reload);
+            shared.core.set_paused(paused) || was_for_reload
+        });
         changed.unwrap_or(false)
     }
 
@@ -359,7 +362,11 @@ impl Engine {
     #[must_use]
     pub fn status(&self, now: Instant) -> Status {
         let shared = self.lock();
-        shared.core.status(&shared.source_state, now)
+        let mut status = shared.core.status(&shared.source_state, now);
+        if shared.is_paused_for_reload {
+            status.reason = Some("waiting for a removed route to deliver its messages".into());
+        }
+        status
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.
@@ -490,15 +497,25 @@ impl Ends {
 
     /// Makes this the route's configuration. The previous sink receives no more messages.
     pub fn activate(&self) {
+        self.activate_with(false);
+    }
+
+    /// Like [`activate`](Self::activate), but admits no messages until [`resume`](Self::resume).
+    pub fn activate_suspended(&self) {
+        self.activate_with(true);
+    }
+
+    fn activate_with(&self, suspended: bool) {
         let (engine, settings) = (self.engine(), &self.0.settings);
         let requests = settings.requests;
         let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
         let states = self.states();
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;
-            if std::mem::take(&mut shared.resumes_on_activation) {
+            if std::mem::take(&mut shared.is_paused_for_reload) {
                 shared.core.set_paused(false);
             }
+            shared.is_paused_for_reload = suspended && shared.core.set_paused(true);
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
             shared
@@ -520,7 +537,17 @@ impl Ends {
     pub fn suspend(&self) {
         self.engine().update(|shared, _| {
             if shared.core.epoch() == self.epoch() && shared.core.set_paused(true) {
-                shared.resumes_on_activation = true;
+                shared.is_paused_for_reload = true;
+            }
+        });
+    }
+
+    /// Ends a pause for a reload, unless another configuration has been activated since.
+    pub fn resume(&self) {
+        self.engine().update(|shared, _| {
+            let is_active = shared.core.epoch() == self.epoch();
+            if is_active && std::mem::take(&mut shared.is_paused_for_reload) {
+                shared.core.set_paused(false);
             }
         });
     }

@@ -89,7 +89,7 @@ impl SourceHandle {
     }
 
     /// Adds a message that the adapter could not convert. The route counts it and dead-letters
-    /// `remains` before it reports `tag`.
+    /// `remains` before it reports `tag`, unless its filter removes the message.
     pub fn reject(
         &mut self,
         tag: Option<AckTag>,
@@ -97,8 +97,10 @@ impl SourceHandle {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) {
-        let mut offer = Offer::new(tag, remains);
-        offer.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
+        let mut offer = self.filter(tag, remains);
+        if !matches!(offer.verdict.as_deref(), Some((Outcome::Filtered, _))) {
+            offer.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
+        }
         self.enqueue(offer);
     }
 
@@ -170,8 +172,8 @@ impl SourceHandle {
         self.active.as_ref().map_or(0, |active| active.outstanding)
     }
 
-    /// Drops the at-most-once messages in the backlog, except the oldest `keep`, and returns how
-    /// many it dropped. They are counted as `queue_full`.
+    /// Drops the at-most-once messages in the backlog that are never acknowledged, except the
+    /// oldest `keep`, and returns how many it dropped. They are counted as `queue_full`.
     pub fn shed(&mut self, keep: usize) -> usize {
         let Some(active) = &mut self.active else {
             return 0;

@@ -12,6 +12,9 @@ pub struct RouteSettings {
     pub requests: Option<RequestSettings>,
     /// Whether a message that may have arrived is dropped instead of resent.
     pub at_most_once: bool,
+    /// Whether an at-most-once route is responsible for a message until it has been sent, because
+    /// only the destination keeps it from being at-least-once. It then spools like any other route.
+    pub keeps_until_sent: bool,
     /// The most messages in memory, besides those in flight.
     pub buffer_messages: usize,
     /// The most bytes in memory. One larger message is admitted when the route is empty.
@@ -68,6 +71,7 @@ impl Default for RouteSettings {
         Self {
             requests: None,
             at_most_once: false,
+            keeps_until_sent: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
             max_in_flight: 256,

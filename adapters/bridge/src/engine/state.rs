@@ -488,6 +488,11 @@ impl RouteCore {
         self.settings.at_most_once || envelope.at_most_once
     }
 
+    /// Returns whether a restart must lose this message rather than send it a second time.
+    fn is_expendable(&self, envelope: &Envelope) -> bool {
+        envelope.at_most_once || (self.settings.at_most_once && !self.settings.keeps_until_sent)
+    }
+
     /// Adds an entry that is in no queue yet.
     fn insert(&mut self, offer: Offer, source: Option<SourceId>, seq: u64, now: Instant) -> usize {
         let source = source.zip(offer.tag);

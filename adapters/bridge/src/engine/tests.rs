@@ -18,6 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A route with a store in memory. A message's tag is its one-byte payload.
 struct Route {
     engine: Engine,
+    ends: Ends,
     store: Arc<MemoryRouteStore>,
     source: SourceHandle,
     sink: SinkHandle,
@@ -68,6 +69,7 @@ impl Route {
             store,
             source: ends.source(),
             sink: ends.sink().unwrap(),
+            ends,
             acks: Vec::new(),
             _driver: driver,
         }
@@ -333,6 +335,49 @@ async fn stopped_route_retries_its_message_first_when_resumed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stopping_route_never_evicts_messages_without_a_subscriber() {
+    let mut route = Route::new(|s| {
+        (s.buffer_messages, s.max_in_flight, s.can_spool) = (1, 1, false);
+        s.dead_letter = DeadLetterTarget::Stop;
+    });
+    route.sink.set_has_consumers(true);
+    route.send("absent", 1..=3);
+    for _ in 0..20 {
+        route
+            .answer(Outcome::Dropped(DropCause::NoSubscriber))
+            .await;
+    }
+    route.engine.resume();
+    assert_eq!(route.accept_all().await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reload_dead_letters_the_message_that_stopped_the_route() {
+    let mut route = Route::new(|s| s.dead_letter = DeadLetterTarget::Stop);
+    route
+        .source
+        .reject(Some(1), message("a", 1), DropCause::BadPayload, "");
+    assert_eq!(route.acks().await, []);
+    let settings = RouteSettings {
+        dead_letter: DeadLetterTarget::Store,
+        ..RouteSettings::default()
+    };
+    route.engine.prepare(settings).activate();
+    route.acks().await;
+    assert_eq!(route.letters(), [(1, DropCause::BadPayload)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_replay_is_stored_even_if_dead_letters_belong_to_the_source() {
+    let mut route = Route::new(|s| s.dead_letter = DeadLetterTarget::Source);
+    route.source = route.ends.replay_source();
+    route.send("a", [1]);
+    route.answer(Outcome::Refused(Refusal::Rejected)).await;
+    route.acks().await;
+    assert_eq!(route.letters(), [(1, DropCause::RefusedByDestination)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn timeout_stands_still_during_an_outage_but_expiry_does_not() {
     let mut route = Route::new(|s| s.timeout = Some(SECOND * 5));
     route.sink.set_state(down());
@@ -403,15 +448,18 @@ async fn long_stall_does_not_move_the_source_queue_into_the_spool() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_looks_behind_a_full_window_of_messages_without_a_subscriber() {
-    for (fixed_destination, spooled) in [(true, 0), (false, 3)] {
+async fn route_looks_behind_messages_that_wait_for_one_of_several_consumers() {
+    for (fixed_destination, outcome, spooled) in [
+        (false, Outcome::Dropped(DropCause::NoSubscriber), 3),
+        (false, Outcome::Refused(Refusal::QueueFull), 3),
+        (false, Outcome::Unavailable, 0),
+        (true, Outcome::Dropped(DropCause::NoSubscriber), 0),
+    ] {
         let mut route = Route::new(|s| s.fixed_destination = fixed_destination);
         let end = Instant::now() + SECOND * 20;
         route.send("absent", 1..=3);
         while Instant::now() < end {
-            route
-                .answer(Outcome::Dropped(DropCause::NoSubscriber))
-                .await;
+            route.answer(outcome.clone()).await;
         }
         assert_eq!(route.acks().await.len(), spooled);
         assert_eq!(route.accept_all().await, [1, 2, 3]);

@@ -137,6 +137,7 @@ fn draw_settings(random: &mut StdRng) -> RouteSettings {
     let spills = random.random_bool(0.5);
     RouteSettings {
         buffer_messages: random.random_range(4..40),
+        buffer_bytes: [4 << 10, 1 << 20, 1 << 20][random.random_range(0..3)],
         max_in_flight: random.random_range(1..12),
         overflow: if spills {
             Overflow::Spill
@@ -144,7 +145,7 @@ fn draw_settings(random: &mut StdRng) -> RouteSettings {
             Overflow::Block
         },
         store_first: spills && random.random_bool(0.3),
-        can_spool: true,
+        can_spool: spills || random.random_bool(0.8),
         ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
         dead_letter: [DeadLetterTarget::Store, DeadLetterTarget::Source][random.random_range(0..2)],
         rate: random.random_bool(0.2).then_some(Rate {
@@ -264,8 +265,14 @@ impl World {
         self.log(format_args!("repair, with sleeper: {with_sleeper}"));
         (self.store_fails, self.letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
-        if with_sleeper && !self.settings.fixed_destination {
+        // Without a spool, a route that has been stalled for long waits for its oldest messages.
+        let can_pass = self.settings.can_spool || !self.core.is_suspended();
+        if with_sleeper && can_pass && !self.settings.fixed_destination {
             self.consumers[SLEEPER] = Consumer::Absent;
+        }
+        if !self.settings.can_spool {
+            // The route evicts a waiting message only for one that it has been offered.
+            self.prefetch = usize::MAX;
         }
         self.paused = false;
         self.core.set_paused(false);

@@ -109,12 +109,17 @@ impl RouteCore {
         self.counters.finish(payload_bytes, outcome);
     }
 
-    /// Drops the at-most-once messages of a backlog, except the first `keep`.
+    /// Drops the messages of a backlog that no window of the source limits, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
         let at_most_once = self.settings.at_most_once;
+        let is_request = self.settings.requests.is_some();
         let mut seen = 0;
         let shed = self.remove_from_backlog(id, |offer| {
-            let may_drop = at_most_once || offer.envelope.at_most_once;
+            let may_drop = match offer.tag {
+                // A request has a tag for its reply, even if it is not acknowledged.
+                Some(_) => is_request && offer.envelope.at_most_once,
+                None => at_most_once || offer.envelope.at_most_once,
+            };
             seen += usize::from(may_drop);
             may_drop && seen > keep
         });
@@ -280,8 +285,8 @@ impl RouteCore {
             can_spill && key.is_some_and(|key| key.parked || !key.skipped.is_empty())
         };
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
-        let parks = parks && (is_held || !drops) && !self.is_at_most_once(&offer.envelope);
-        let is_parked = is_parked && (spills || parks || self.may_look_ahead(now));
+        let parks = parks && (is_held || !drops) && !self.is_expendable(&offer.envelope);
+        let is_parked = is_parked && (spills || parks || self.may_look_ahead());
         let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
             || is_parked;
@@ -390,14 +395,14 @@ impl RouteCore {
     }
 
     /// Queues one attempt of an admitted request. The returned source receives its outcome.
-    pub(crate) fn start_attempt(&mut self, mut offer: Offer, now: Instant) -> (SourceId, usize) {
+    pub(crate) fn start_attempt(&mut self, offer: Offer, now: Instant) -> (SourceId, usize) {
         let id = self.add_source(SourceOptions::default());
-        let (seq, verdict) = (self.take_seq(false), offer.verdict.take());
+        let seq = self.take_seq(false);
         let index = self.insert(offer, Some(id), seq, now);
-        match verdict {
-            Some(verdict) => self.end_unsent(index, verdict.0, verdict.1, now),
-            None if self.is_closed() => self.finish(index, Outcome::Unavailable, now),
-            None => self.enqueue(index, now),
+        if self.is_closed() {
+            self.finish(index, Outcome::Unavailable, now);
+        } else {
+            self.enqueue(index, now);
         }
         (id, index)
     }

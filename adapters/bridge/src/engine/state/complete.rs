@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
-use super::keys::{Keys, Queue, Wait, WaitCause};
+use super::keys::{KeyState, Keys, Queue, Wait, WaitCause};
 use super::{Entry, LetterStep, PendingLetter, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::engine::store::{DeadLetter, StoreUnavailable};
@@ -145,6 +145,8 @@ impl RouteCore {
                 self.last_delivery = Some(now);
                 self.after_poison = false;
                 self.note_progress();
+                let state = self.keys.states.get(&key);
+                self.keys.others_flow |= !state.is_some_and(KeyState::is_held_up);
                 self.end_wait(key);
                 if self.settings.remember {
                     let envelope = Arc::clone(&self.entries[index].envelope);
@@ -297,6 +299,9 @@ impl RouteCore {
                 }
                 WaitCause::ConnectionLost
             }
+            Class::Unavailable if outcome == Outcome::Refused(Refusal::QueueFull) => {
+                WaitCause::QueueFull
+            }
             Class::Unavailable | Class::Delivered | Class::Removed | Class::Rejected(_) => {
                 WaitCause::Unavailable
             }
@@ -313,12 +318,15 @@ impl RouteCore {
         entry.retried = true;
         let (key, seq, losses) = (entry.key, entry.seq, entry.losses);
         let (backoff, is_connected) = (self.settings.backoff, self.is_connected());
-        let (has_consumers, last_delivery) = (self.sink.has_consumers, self.last_delivery);
+        let others_flow = self.keys.others_flow && !self.keys.states.is_empty();
+        let others_had_consumers = self.sink.has_consumers.unwrap_or(others_flow);
         let state = self.key_state(key);
         let is_first_failure = !std::mem::replace(&mut state.settling, true);
         state.queue.insert(seq, index);
         let retry_cause = match &wait {
-            Some((WaitCause::Unavailable | WaitCause::NoSubscriber, _)) => RetryCause::Refused,
+            Some((WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber, _)) => {
+                RetryCause::Refused
+            }
             Some((WaitCause::ConnectionLost, _)) | None => RetryCause::Disconnected,
         };
         // The first connection loss says nothing about the destination, so it costs no backoff.
@@ -333,15 +341,14 @@ impl RouteCore {
             // Spread the keys over the upper half, so that they do not all retry at once.
             let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
             let until = now + (delay - jitter).max(Duration::from_millis(1));
-            if cause == WaitCause::Unavailable && is_connected {
+            if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
                 state.cautious_until = Some(until + CAUTION);
             }
-            let since = previous.map_or(now, |wait| wait.since);
             state.wait = Some(Wait {
                 cause,
                 reason,
-                since,
-                others_had_consumers: has_consumers.unwrap_or(last_delivery > Some(since)),
+                since: previous.map_or(now, |wait| wait.since),
+                others_had_consumers,
                 until,
                 failures: failures.saturating_add(1),
             });
@@ -374,10 +381,13 @@ impl RouteCore {
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
         let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
+        // A replay has no broker behind it that could keep the message.
+        let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
+        let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
         let step = match self.settings.dead_letter {
             _ if entry.envelope.at_most_once || timed_out => None,
             DeadLetterTarget::Discard => None,
-            DeadLetterTarget::Source if entry.source.is_some() && entry.row == Row::None => {
+            DeadLetterTarget::Source if can_return => {
                 let outcome = Outcome::DeadLettered(cause);
                 self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
                 return self.finish(index, outcome, now);
@@ -441,7 +451,9 @@ impl RouteCore {
         };
         let (index, cause) = (pending.index, pending.letter.cause);
         let entry = &self.entries[index];
-        let can_refuse = entry.source.is_some() && entry.row == Row::None;
+        // A sender that is never acknowledged cannot be told, but must not stop the route either.
+        let is_unacknowledged = self.settings.at_most_once && !entry.envelope.redeliverable;
+        let can_refuse = entry.row == Row::None && (entry.source.is_some() || is_unacknowledged);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
             Err(_) if can_refuse && self.settings.refuse_when_dead_letters_full => {
@@ -464,15 +476,18 @@ impl RouteCore {
         self.halted = false;
         let is_halted = |_: &u64, letter: &mut PendingLetter| letter.step == LetterStep::Halted;
         let halted: Vec<_> = self.letters.extract_if(.., is_halted).collect();
-        for (_, pending) in halted {
-            let outcome = match pending.letter.cause {
+        for (_, PendingLetter { index, letter, .. }) in halted {
+            match letter.cause {
                 // The adapter still has it and can try again.
                 DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
-                    Outcome::Unavailable
+                    self.finish(index, Outcome::Unavailable, now);
                 }
-                cause => Outcome::Dropped(cause),
-            };
-            self.finish(pending.index, outcome, now);
+                cause if self.settings.dead_letter == DeadLetterTarget::Stop => {
+                    self.finish(index, Outcome::Dropped(cause), now);
+                }
+                // A reload has given dead letters a place to go.
+                cause => self.reject(index, Outcome::Dropped(cause), cause, letter.reason, now),
+            }
         }
     }
 

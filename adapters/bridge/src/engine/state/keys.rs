@@ -65,6 +65,8 @@ pub(super) struct Keys {
     pub(super) starved: BTreeSet<(u64, u64)>,
     /// The number of skipped rows of all keys.
     pub(super) skipped: usize,
+    /// Whether a key that was not waiting has been delivered since the first of `states` was added.
+    pub(super) others_flow: bool,
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +92,13 @@ pub(super) struct KeyState {
     starved: Option<u64>,
 }
 
+impl KeyState {
+    /// Returns whether the destination has recently turned the key back.
+    pub(super) fn is_held_up(&self) -> bool {
+        self.wait.is_some() || self.cautious_until.is_some() || !self.skipped.is_empty()
+    }
+}
+
 /// Why a key waits. After `until`, one message is sent as a probe.
 #[derive(Debug)]
 pub(super) struct Wait {
@@ -105,6 +114,8 @@ pub(super) struct Wait {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitCause {
     Unavailable,
+    /// The key's queue is full. Other keys may have other queues.
+    QueueFull,
     NoSubscriber,
     ConnectionLost,
 }
@@ -118,6 +129,7 @@ impl RouteCore {
 
     /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
     pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
+        self.keys.others_flow &= !self.keys.states.is_empty();
         let (entries, total) = (&self.entries, self.in_flight);
         self.keys.states.entry(key).or_insert_with(|| {
             let in_flight = entries.iter().map(|(_, entry)| entry);
@@ -157,7 +169,9 @@ impl RouteCore {
         let first = state.queue.front().map(|(seq, _)| seq);
         let first = first.filter(|seq| first_skipped.is_none_or(|skipped| *seq < skipped));
         let can_refill = state.wait.is_none() && state.queue.len() < REFILL_BELOW;
-        let is_unused = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
+        let is_idle = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
+        let is_unused = is_idle && state.cautious_until.is_none();
+        state.wait.take_if(|_| is_idle);
 
         let sendable = first.filter(|_| !is_blocked && backoff.is_none());
         reindex(runnable, key, &mut state.runnable, sendable);

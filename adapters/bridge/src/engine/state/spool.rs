@@ -17,8 +17,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::keys::{Queue, Wait, WaitCause};
-use super::{Entry, LetterStep, Offer, Phase, RouteCore, Row, State};
-use crate::engine::settings::Overflow;
+use super::{ENTRY_OVERHEAD, Entry, LetterStep, Offer, Phase, RouteCore, Row, State};
+use crate::engine::settings::{DeadLetterTarget, Overflow};
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
@@ -30,13 +30,10 @@ use crate::source::AckAction;
 const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// How long a key may wait before it is parked.
 const PARK_AFTER: Duration = Duration::from_secs(2);
-/// How long a key may have no subscriber before it is parked, if the sink cannot tell whether other
-/// keys have one.
+/// How long a key may wait before it is parked, if nothing shows that other keys have consumers.
 const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
 /// The most messages that are spooled in search of a deliverable one.
 const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
-/// For how long a delivery suggests that other messages can be delivered too.
-const DELIVERY_IS_RECENT: Duration = Duration::from_secs(15 * 60);
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
@@ -190,7 +187,7 @@ impl RouteCore {
         entry.row == Row::None
             && entry.state != State::DeadLettering
             && !entry.recalled
-            && !self.is_at_most_once(&entry.envelope)
+            && !self.is_expendable(&entry.envelope)
     }
 
     fn request_row(&mut self, index: usize) {
@@ -297,6 +294,12 @@ impl RouteCore {
         due.map(|(seq, _)| *seq)
     }
 
+    /// Returns the mean payload size of the rows on disk, at least 1.
+    fn row_bytes(&self) -> usize {
+        let mean = self.spool.bytes / self.spool.messages.max(1);
+        usize::try_from(mean).unwrap_or(usize::MAX).max(1)
+    }
+
     fn next_read(&self) -> Option<Rows> {
         let spool = &self.spool;
         if spool.cursor == self.next_seq && self.keys.starved.is_empty() {
@@ -311,9 +314,8 @@ impl RouteCore {
         if !is_idle || !is_wanted {
             return None;
         }
-        let row_bytes = usize::try_from(spool.bytes / spool.messages.max(1)).unwrap_or(usize::MAX);
         let used = self.bytes - spool.spilling_bytes;
-        let fitting = self.settings.buffer_bytes.saturating_sub(used) / row_bytes.max(1);
+        let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
             .room()
             .min(fitting)
@@ -371,13 +373,13 @@ impl RouteCore {
                 continue;
             }
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
-            let entry = &mut self.entries[index];
-            entry.row = Row::Written;
+            self.entries[index].row = Row::Written;
+            let entry = &self.entries[index];
             if entry.state != State::Spilling {
                 continue;
             }
             // If it is next anyway, it need not be read back.
-            let once = self.settings.at_most_once || entry.envelope.at_most_once;
+            let once = self.is_expendable(&entry.envelope);
             let (key, size) = (entry.key, entry.size);
             let is_next = self.spool.cursor == seq && !once && self.can_promote(size);
             self.leave_spilling(index);
@@ -412,7 +414,7 @@ impl RouteCore {
         {
             self.leave_spilling(index);
             self.spool.cursor = seq + 1;
-            if self.is_at_most_once(&self.entries[index].envelope) {
+            if self.is_expendable(&self.entries[index].envelope) {
                 self.spool.unwritten.remove(&(seq, index));
             }
             self.enqueue(index, now);
@@ -440,7 +442,7 @@ impl RouteCore {
         };
         let is_once = |row: &&SpoolRow| {
             let envelope = row.envelope.as_ref();
-            envelope.is_some_and(|envelope| self.is_at_most_once(envelope))
+            envelope.is_some_and(|envelope| self.is_expendable(envelope))
         };
         let once: Vec<u64> = rows.iter().filter(is_once).map(|row| row.seq).collect();
         if once.is_empty() {
@@ -490,7 +492,7 @@ impl RouteCore {
                 continue;
             };
             let key = owner.unwrap_or_else(|| self.key_of(&envelope));
-            let once = self.is_at_most_once(&envelope);
+            let once = self.is_expendable(&envelope);
             if owner.is_none() && !once && self.is_skipped(key) {
                 self.skip(key, seq, now);
                 continue;
@@ -560,33 +562,33 @@ impl RouteCore {
 
     /// Returns whether the source may have deliverable messages behind those that wait. If not, a
     /// route that blocks leaves the rest at its source instead of moving it to the spool.
-    pub(super) fn may_look_ahead(&self, now: Instant) -> bool {
-        let is_delivering = self
-            .last_delivery
-            .is_some_and(|at| now < at + DELIVERY_IS_RECENT);
+    pub(super) fn may_look_ahead(&self) -> bool {
+        let others_flow = self.keys.others_flow && !self.keys.states.is_empty();
         let is_spool_small = self.spool.messages < LOOK_AHEAD
             && self.spool.bytes < self.settings.buffer_bytes as u64;
         self.sink.has_consumers == Some(true)
-            || (!self.settings.fixed_destination && (is_delivering || is_spool_small))
+            || (!self.settings.fixed_destination && (others_flow || is_spool_small))
     }
 
     /// Returns whether a waiting key may be keeping others from their consumers.
     fn may_block_others(&self, wait: &Wait, now: Instant) -> bool {
-        let others_flow = self.last_delivery.is_some_and(|at| at > wait.since);
         wait.since + PARK_AFTER <= now
             && self.is_connected()
             && match (wait.cause, self.sink.has_consumers) {
-                (WaitCause::Unavailable | WaitCause::NoSubscriber, Some(any)) => any,
-                (WaitCause::NoSubscriber, None) => {
-                    others_flow || wait.since + LOOK_AHEAD_AFTER <= now
+                (WaitCause::ConnectionLost, _) | (WaitCause::Unavailable, None) => false,
+                (
+                    WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber,
+                    Some(any),
+                ) => any,
+                (WaitCause::QueueFull | WaitCause::NoSubscriber, None) => {
+                    self.keys.others_flow || wait.since + LOOK_AHEAD_AFTER <= now
                 }
-                (WaitCause::Unavailable, None) | (WaitCause::ConnectionLost, _) => false,
             }
     }
 
     /// Parks the keys that may block others, and returns whether any key is parked.
     fn park_keys(&mut self, now: Instant) -> bool {
-        let may_park = self.may_look_ahead(now);
+        let may_park = self.may_look_ahead();
         let mut states = std::mem::take(&mut self.keys.states);
         for state in states.values_mut() {
             let blocks = |wait| self.may_block_others(wait, now);
@@ -622,10 +624,18 @@ impl RouteCore {
     /// cannot take them out of the way (rule 4).
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
         let cannot_skip = self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq;
-        let has_more = !self.blocked.is_empty() || self.spool.cursor < self.next_seq;
-        let is_full = self.room() == 0 && has_more;
+        let offered = self.blocked.front();
+        let offered = offered.and_then(|id| self.sources[*id].backlog.front());
+        let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
+        let next = offered
+            .map(|offer| offer.size)
+            .into_iter()
+            .chain(unread)
+            .max();
+        let is_full = next.is_some_and(|size| !self.has_room(size.saturating_add(ENTRY_OVERHEAD)));
         let is_stuck = cannot_skip || is_full || self.spool.is_failing();
-        if !is_stuck || !self.letters.is_empty() {
+        let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
+        if !is_stuck || stops || !self.letters.is_empty() {
             return;
         }
         let mut oldest = Vec::new();

@@ -88,7 +88,7 @@ impl RouteCore {
             .filter_map(|key| key.wait.as_ref());
         if let Some(wait) = waits.min_by_key(|wait| wait.since) {
             let state = match wait.cause {
-                WaitCause::Unavailable | WaitCause::NoSubscriber => Blocked,
+                WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber => Blocked,
                 WaitCause::ConnectionLost => Retrying,
             };
             return Status::new(state, wait.reason.clone(), Some(wait.since));

@@ -220,7 +220,7 @@ impl RouteCore {
         let can_spool = self.settings.can_spool && self.spool.exists && !self.spool.is_failing();
         let can_go_on = self.entries.is_empty() || (can_spool && self.letters.is_empty());
         let may_resume = match self.outage.suspension {
-            Some(Suspension::Spooled) => self.wants_more(now),
+            Some(Suspension::Spooled) => self.wants_more(),
             Some(Suspension::Stalled) => can_go_on,
             Some(Suspension::Disconnected) | None => false,
         };
@@ -245,7 +245,7 @@ impl RouteCore {
             let is_spooling = can_spool && self.request_rows(|_| true);
             if !is_spooling && !can_go_on {
                 self.set_suspension(Some(Suspension::Stalled));
-            } else if self.wants_more(now) {
+            } else if self.wants_more() {
                 self.outage.stuck_since = None;
             } else {
                 self.set_suspension(Some(Suspension::Spooled));
@@ -254,12 +254,12 @@ impl RouteCore {
     }
 
     /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.
-    fn wants_more(&self, now: Instant) -> bool {
+    fn wants_more(&self) -> bool {
         let can_admit =
             self.spool.cursor == self.next_seq && self.has_room(self.settings.buffer_bytes / 2);
         (self.entries.is_empty() && self.spool.messages == 0)
             || self.spools_outages()
-            || (can_admit && self.may_look_ahead(now))
+            || (can_admit && self.may_look_ahead())
     }
 
     fn set_suspension(&mut self, suspension: Option<Suspension>) {
