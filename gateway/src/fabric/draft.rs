@@ -5,6 +5,7 @@
 //! | unchanged | nothing |
 //! | changed | its engine gets new settings and ends, and keeps its messages |
 //! | removed | it has `drain_timeout` to deliver its messages, and is then closed |
+//! | renamed | the same, and the route with the new name starts after that |
 //!
 //! Endpoints stay bound, so weida peers notice nothing.
 
@@ -153,8 +154,11 @@ impl Draft {
             let over = CancellationToken::new();
             let guard = over.clone().drop_guard();
             let work = retire(handle, old, config.gateway.drain_timeout);
+            let successors = table.all().filter(|(new, _)| new.replaces(handle));
+            let successors: Vec<_> = successors.map(|(new, _)| new.ends().clone()).collect();
             dials.spawn(async move {
                 work.await;
+                successors.iter().for_each(Ends::resume);
                 drop(guard);
             });
             let handle = Arc::clone(handle);

@@ -196,7 +196,8 @@ impl GatewayFabric {
         table.all().map(|(handle, _)| Arc::clone(handle)).collect()
     }
 
-    /// Returns the name and message count of each spool that has no route.
+    /// Returns the name of each removed route that has spooled messages or dead letters, and their
+    /// number.
     #[must_use]
     pub fn orphaned_spools(&self) -> Vec<(String, u64)> {
         let table = self.table.load();
@@ -205,7 +206,7 @@ impl GatewayFabric {
         for ((id, _), known) in self.ground.known().iter() {
             let active = table.route(id).map(|(handle, _)| handle.shared());
             if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
-                let messages = known.route.engine().counters().spooled;
+                let messages = known.route.stored_messages();
                 spools.extend((messages > 0).then(|| (id.to_string(), messages)));
             }
         }
@@ -276,7 +277,11 @@ impl Ground {
             let carrier = carrier.filter(|_| forwards).map(|(carrier, _)| &**carrier);
             handle.link(&config.routes, self.own, &self.tracer, carrier);
             let old = before.and_then(|before| before.route(id));
-            if old.is_none_or(|(old, _)| !Arc::ptr_eq(old, handle)) {
+            let before = before.into_iter().flat_map(Table::all);
+            let mut removed = before.filter(|(old, _)| table.route(old.id()).is_none());
+            if old.is_none() && removed.any(|(old, _)| handle.replaces(old)) {
+                handle.ends().activate_suspended();
+            } else if old.is_none_or(|(old, _)| !Arc::ptr_eq(old, handle)) {
                 handle.ends().activate();
             }
             if let Some(known) = self.known().get_mut(&(id.clone(), route.route.is_request))

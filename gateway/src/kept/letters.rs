@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::StoreError;
 use weida_bridge::engine::{DeadLetter, StoreUnavailable};
 use weida_bridge::store::Batch;
+use weida_bridge::{DropCause, StoreError};
 
 use super::keys::Table;
 use super::row::{DeadRow, MessageRow, open, seal};
@@ -46,6 +46,8 @@ pub(crate) struct Index {
 pub(crate) struct Usage {
     bytes: u64,
     topic: u64,
+    /// Whether the source could not read or keep the payload.
+    lacks_payload: bool,
 }
 
 /// One dead letter, for an operator.
@@ -74,8 +76,11 @@ pub struct Letter {
 }
 
 impl Index {
-    pub(crate) fn usage(&self, message: &MessageRow) -> Usage {
+    pub(crate) fn usage(&self, row: &DeadRow) -> Usage {
+        let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
         Usage {
+            lacks_payload: message.payload.is_empty()
+                && causes.iter().any(|cause| cause.as_str() == row.cause),
             bytes: message.payload.len() as u64,
             topic: self.hasher.hash_one(&message.topic),
         }
@@ -184,7 +189,7 @@ impl Letters {
         };
         let (number, evicted) = {
             let mut index = self.index();
-            let (number, usage) = (index.next, index.usage(&row.message));
+            let (number, usage) = (index.next, index.usage(&row));
             let evicted = index.make_room(usage.bytes, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
@@ -266,6 +271,15 @@ impl Letters {
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
         self.index().rows.keys().copied().collect()
+    }
+
+    /// Returns whether a dead letter exists and has its payload.
+    pub(crate) fn can_replay(&self, number: u64) -> bool {
+        let index = self.index();
+        index
+            .rows
+            .get(&number)
+            .is_some_and(|usage| !usage.lacks_payload)
     }
 
     pub(crate) async fn read(&self, number: u64) -> Result<Option<DeadRow>, StoreError> {

@@ -104,7 +104,7 @@ impl Kept {
                 let of = left.entry(route).or_default();
                 of.letters.next = of.letters.next.max(number + 1);
                 let Some(row) = row else { return };
-                of.letters.insert(number, of.letters.usage(&row.message));
+                of.letters.insert(number, of.letters.usage(&row));
                 of.route = row.message.route;
             })
             .await?;
@@ -305,12 +305,14 @@ impl Kept {
         }
     }
 
-    /// Returns the name and message count of each spool that no route has opened.
+    /// Returns the name and the number of spooled messages and dead letters of each route that is
+    /// in the store and has not been opened.
     pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {
+        let count = |left: &Left| left.spool.messages + left.letters.rows.len() as u64;
         let routes = self.routes();
-        let spools = routes.left.values().filter(|left| left.spool.messages > 0);
-        spools
-            .map(|left| (left.route.clone(), left.spool.messages))
+        let stored = routes.left.values().filter(|left| count(left) > 0);
+        stored
+            .map(|left| (left.route.clone(), count(left)))
             .collect()
     }
 

@@ -62,6 +62,15 @@ impl RouteShared {
         &self.engine
     }
 
+    /// Returns the number of spooled messages and dead letters.
+    pub(crate) fn stored_messages(&self) -> u64 {
+        let letters = self
+            .storage
+            .as_ref()
+            .map_or(0, |storage| storage.letters().held().0);
+        self.engine.counters().spooled + letters as u64
+    }
+
     /// Runs the route's background work until `stop`. The route closes at `cut` or `stop`.
     pub(crate) async fn run(self: Arc<Self>, cut: CancellationToken, stop: CancellationToken) {
         let close = async {
@@ -194,6 +203,12 @@ impl RouteHandle {
         &self.config.route.id
     }
 
+    /// Returns whether this route takes over the source of a `removed` one, as after a rename. To
+    /// keep the order, it then starts when that route has drained.
+    pub(crate) fn replaces(&self, removed: &Self) -> bool {
+        !self.config.route.is_request && self.config.from == removed.config.from
+    }
+
     /// Returns the route's engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
@@ -232,10 +247,10 @@ impl RouteHandle {
         self.storage().map(RouteStorage::letters)
     }
 
-    /// Sends dead letters again, and returns how many of `numbers` it found.
+    /// Sends dead letters again, and returns how many of `numbers` it found. It skips those whose
+    /// payload was not kept.
     pub(crate) fn replay(&self, mut numbers: Vec<u64>) -> usize {
-        let known = self.letters().map_or_else(Vec::new, |all| all.numbers());
-        numbers.retain(|number| known.binary_search(number).is_ok());
+        numbers.retain(|number| self.letters().is_some_and(|all| all.can_replay(*number)));
         self.start_replay(numbers.len(), Replay::DeadLetters(numbers))
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde_json::json;
@@ -16,6 +16,9 @@ use weida_bridge::{Counters, RouteId};
 use super::State;
 use super::alarms::{Alarm, Alarms, PATIENCE, RaisedAlarm, time};
 use super::history::{History, Past, Track};
+
+/// How long a route that is healthy again shows the error that lost a message.
+const LOSS_IS_SHOWN: Duration = Duration::from_secs(60);
 
 /// What moved in a second: messages, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -65,6 +68,8 @@ struct Beat {
     history: History,
     row: Counters,
     last_error: Option<LastError>,
+    /// Until when `last_error` is shown although the route is healthy again.
+    error_until: Instant,
 }
 
 /// What the last look found.
@@ -146,13 +151,19 @@ impl Pulse {
                 history: History::new(row, now),
                 row,
                 last_error: None,
+                error_until: now,
             });
             let stands = reason
                 .as_deref()
                 .filter(|_| is_stuck(is))
                 .map(str::to_owned);
-            if let Some(error) = stands.or_else(|| loss(&beat.row, &row)) {
+            if let Some(error) = stands {
                 beat.last_error = Some(LastError::now(error));
+            } else if let Some(error) = loss(&beat.row, &row) {
+                beat.last_error = Some(LastError::now(error));
+                beat.error_until = now + LOSS_IS_SHOWN;
+            } else if beat.error_until <= now {
+                beat.last_error = None;
             }
             beat.row = row;
             if beat.state != is {

@@ -39,7 +39,7 @@ pub(crate) struct RouteView {
     reason: Option<String>,
     /// How long the route has been waiting for that reason, if known.
     waiting_seconds: Option<f64>,
-    /// Most recent error that delayed or lost a message.
+    /// The error that delays messages, or that lost one in the last minute.
     last_error: Option<LastError>,
     /// The losses that the route's configuration permits.
     loss: Vec<String>,
