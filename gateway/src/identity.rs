@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use weida::Fingerprint;
+use weida_bridge::GatewayId;
 use zeroize::Zeroizing;
 
 use crate::config::valid;
@@ -112,6 +113,7 @@ fn take_over(path: &Path) -> Result<(), IdentityError> {
         path: path.to_owned(),
         source,
     };
+    keep_gateway_id(path)?;
     let old = beside(path, "old");
     let _: std::io::Result<()> = std::fs::remove_file(&old); // or there was none
     // At no moment is there no key: a process that is killed here finds one of them.
@@ -120,6 +122,31 @@ fn take_over(path: &Path) -> Result<(), IdentityError> {
     let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
     info!(code = "LIF032", key = ?fingerprint.ok(), "switched to the rotated key");
     Ok(())
+}
+
+/// Saves the ID that the key at `path` gives the gateway, unless one is saved already.
+fn keep_gateway_id(path: &Path) -> Result<(), IdentityError> {
+    let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
+    let fingerprint = fingerprint.map_err(|source| IdentityError::Key {
+        path: path.to_owned(),
+        source,
+    })?;
+    if saved_gateway_id(path).is_some() {
+        return Ok(());
+    }
+    let id = u64::from_be_bytes(gateway_id(path, fingerprint).0);
+    let path = beside(path, "id");
+    let written = std::fs::File::create(&path).and_then(|mut file| {
+        std::io::Write::write_all(&mut file, format!("{id:016x}\n").as_bytes())?;
+        file.sync_all()
+    });
+    written.map_err(|source| IdentityError::Io { path, source })
+}
+
+fn saved_gateway_id(key_file: &Path) -> Option<GatewayId> {
+    let text = std::fs::read_to_string(beside(key_file, "id")).ok()?;
+    let id = u64::from_str_radix(text.strip_suffix('\n')?, 16).ok()?;
+    Some(GatewayId(id.to_be_bytes()))
 }
 
 fn beside(path: &Path, word: &str) -> PathBuf {
@@ -135,7 +162,10 @@ fn beside(path: &Path, word: &str) -> PathBuf {
 ///
 /// [`IdentityError::Exists`] when anything stands at `path`.
 pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
-    write(path, "")
+    let fingerprint = write(path, "")?;
+    // A key that replaces no other starts a new installation.
+    let _: std::io::Result<()> = std::fs::remove_file(beside(path, "id"));
+    Ok(fingerprint)
 }
 
 /// With some words before it, which no reader of a key looks at.
@@ -249,9 +279,13 @@ pub(crate) fn make_folder(folder: &Path) -> std::io::Result<()> {
     builder.create(folder)
 }
 
-/// Returns the gateway's ID: the first eight bytes of its fingerprint.
-pub(crate) fn gateway_id(fingerprint: Fingerprint) -> weida_bridge::GatewayId {
-    let mut id = [0; 8];
-    id.copy_from_slice(&fingerprint.as_bytes()[..8]);
-    weida_bridge::GatewayId(id)
+/// Returns the gateway's ID: the first eight bytes of the fingerprint of its first key.
+///
+/// Default client IDs and consumer names contain it, so it does not change when the key is rotated.
+pub(crate) fn gateway_id(key_file: &Path, fingerprint: Fingerprint) -> GatewayId {
+    saved_gateway_id(key_file).unwrap_or_else(|| {
+        let mut id = [0; 8];
+        id.copy_from_slice(&fingerprint.as_bytes()[..8]);
+        GatewayId(id)
+    })
 }

@@ -84,7 +84,7 @@ pub enum Exit {
     Fatal,
     /// The configuration cannot be honoured.
     Invalid,
-    /// The drain's time was over with work left.
+    /// The drain lost messages or was cut short.
     DrainExpired,
     /// The data folder is locked or unusable.
     Storage,
@@ -239,7 +239,7 @@ async fn run(
     let former = former.and_then(|it| it.fingerprint().ok());
     let identity = identity::load_or_create(&config.identity).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let own = identity::gateway_id(fingerprint);
+    let own = identity::gateway_id(&config.identity.key_file, fingerprint);
     let terms = weida_side::Terms::new(&config.identity, identity);
     let runtime = weida_side::runtime().map_err(fatal)?;
     let cut = CancellationToken::new();
