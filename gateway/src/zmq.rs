@@ -245,6 +245,7 @@ fn egress_route(route: &RouteConfig, end: &valid::ZmqEnd) -> EgressRoute {
     EgressRoute {
         topic_encoding: end.topic_encoding,
         strict_prefixes: end.strict_prefixes,
+        waits_for_room: route.source_is_queue && !route.accepts_loss,
         max_pending: route.max_pending_replies,
         ..EgressRoute::new(route.route.clone(), &end.socket, end.frames.clone())
     }

@@ -287,3 +287,21 @@ subscribe = [""]
         }
     }
 }
+
+#[test]
+fn sockets_that_can_fill_a_peer_use_tcp_keepalive_instead_of_heartbeats() {
+    for (pattern, seconds) in [("pub", 0), ("push", 0), ("sub", 10), ("dealer", 10)] {
+        let text = format!(
+            "broker = [{{ name = 'z', protocol = 'zmq', url = 'tcp://127.0.0.1:1', pattern = '{pattern}' }}]
+             [gateway]\ndata_dir = 'data'"
+        );
+        let (config, _) = load_with(&text, &[]).unwrap();
+        let options = &config.brokers[0].zmq().unwrap().options;
+        assert_eq!(
+            options.heartbeat_ivl,
+            Duration::from_secs(seconds),
+            "{pattern}"
+        );
+        assert_eq!(options.keepalive.enabled, Some(true));
+    }
+}

@@ -16,7 +16,7 @@ use super::demand::Subscriptions;
 use super::door::{Door, Judge};
 use super::error::{BindError, ConfigError, RunError};
 use super::grants::Grant;
-use super::intake::Intake;
+use super::intake::{Intake, OVERHEAD_BYTES};
 use super::metrics::SocketMetrics;
 use super::publisher::Publisher;
 use super::puller::Puller;
@@ -32,9 +32,8 @@ use crate::engine::listen::open_tcp;
 use crate::error::Error;
 use crate::options::{DuplicatePolicy, SocketOptions};
 use crate::socket::handle::Handle;
+use crate::zmtp::SocketType;
 
-/// What topic, envelope and layout may take beside the payload of one message.
-const OVERHEAD_BYTES: usize = 64 * 1024;
 /// Longest that a closed socket goes on sending, whatever its `linger`: clients are told in the last second of a drain.
 const LAST_LINGER: Duration = Duration::from_secs(1);
 
@@ -453,6 +452,8 @@ fn station(
     })?;
     // `Station::dial_again` retries refused endpoints, so a refusal must not end the socket's task.
     lock(&handle.shared.core).owner_reconnects = true;
+    // Subscribers and PULL peers send no messages that a route could dead-letter.
+    lock(&handle.shared.core).truncates = !matches!(kind, SocketType::XPub | SocketType::Push);
     metrics.reads(&handle.shared);
     if let Some(door) = door {
         let _: Result<(), _> = door.socket.set(Arc::downgrade(&handle.shared)); // there is one

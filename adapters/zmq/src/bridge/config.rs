@@ -319,6 +319,9 @@ pub struct EgressRoute {
     pub topic_encoding: TopicEncoding,
     /// PUB: refuse prefixes that do not end at the border of a segment. Default no: they are matched again here.
     pub strict_prefixes: bool,
+    /// PUB: whether a message waits while all its subscribers are at their high-water mark.
+    /// Default: it is dropped.
+    pub waits_for_room: bool,
     /// DEALER: requests of this route that wait for an answer. Default 4096.
     pub max_pending: usize,
 }
@@ -333,6 +336,7 @@ impl EgressRoute {
             frames,
             topic_encoding: TopicEncoding::Refuse,
             strict_prefixes: false,
+            waits_for_room: false,
             max_pending: 4096,
         }
     }

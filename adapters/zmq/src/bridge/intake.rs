@@ -15,6 +15,9 @@ use super::frames::{FRAMES_TYPE, Read, encode};
 use super::names::ZEROMQ;
 use super::station::Known;
 
+/// The room for a topic and a reply envelope beside the payload. The socket truncates a message
+/// that exceeds `max_message_bytes` by more than this.
+pub(super) const OVERHEAD_BYTES: usize = 64 * 1024;
 /// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
 const COPIED_BELOW_BYTES: usize = 32 * 1024;
 
@@ -104,6 +107,19 @@ impl Intake {
         poll_fn(|cx| self.poll_flush(cx)).await;
     }
 
+    /// Fails if the socket has truncated the message.
+    pub(super) fn check_complete(&self, frames: &[Bytes]) -> Result<(), Unconvertible> {
+        let limit = self.max_message_bytes;
+        if frames.iter().map(Bytes::len).sum::<usize>() <= limit + OVERHEAD_BYTES {
+            return Ok(());
+        }
+        let reason = format!(
+            "the message exceeds `max_message_bytes` of socket {:?} ({limit}) and was not kept",
+            self.config.socket
+        );
+        Err(Unconvertible::new(DropCause::TooLarge, reason))
+    }
+
     /// Converts the frames of one message.
     pub(super) fn envelope(
         &mut self,
@@ -118,6 +134,7 @@ impl Intake {
         if !peer.may_publish(claimed.map_or(&[], |topic| topic)) {
             return Err(Unconvertible::new(DropCause::NotAuthorized, ""));
         }
+        self.check_complete(frames)?;
         let Read {
             topic,
             payload,
@@ -159,9 +176,21 @@ impl Intake {
     }
 
     /// Builds the dead letter of an unconvertible message. If the frames do not match the layout,
-    /// its payload holds all of them as a CBOR array.
+    /// its payload holds all of them as a CBOR array. A truncated message has no payload.
     fn remains(&self, peer: &Known, frames: &[Bytes], now: Instant) -> Envelope {
-        let read = self.config.frames.read(frames, self.has_topics);
+        let read = match self.check_complete(frames) {
+            Ok(()) => self.config.frames.read(frames, self.has_topics),
+            Err(_) => Ok(Read {
+                topic: match frames {
+                    [topic, _, ..] if self.has_topics && topic.len() <= OVERHEAD_BYTES => {
+                        topic.clone()
+                    }
+                    _ => Bytes::new(),
+                },
+                payload: Bytes::new(),
+                is_frames: false,
+            }),
+        };
         let read = read.unwrap_or_else(|_| Read {
             topic: match frames {
                 [topic, ..] if self.has_topics => topic.clone(),

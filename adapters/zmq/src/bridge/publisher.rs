@@ -4,11 +4,12 @@
 //! A subscription that is allowed holds at once, on what is known here: weida confirms none, so its being held does not say
 //! that anything will come. One that is not is answered with ERROR and its reason.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Delivery, DeliveryId, DropCause, Outcome};
+use weida_bridge::{Delivery, DropCause, Outcome};
 
 use super::BATCH_MESSAGES;
 use super::demand::Subscriptions;
@@ -20,7 +21,6 @@ use crate::core::{Copies, PeerKey, Received};
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
-use crate::zmtp::Frames;
 
 /// Everything that one PUB does.
 #[derive(Debug)]
@@ -40,6 +40,8 @@ impl Publisher {
         let station = Arc::clone(&self.station);
         let mut ends = station.socket.monitor(EventKind::Disconnected as u32);
         let (mut missed, mut batch) = (0, Vec::new());
+        // The number of full peers when a message last had to wait for one.
+        let mut full_peers = 0;
         loop {
             // Neither subscribers nor publishers may keep the other ones waiting, so no branch goes first.
             tokio::select! {
@@ -52,8 +54,12 @@ impl Publisher {
                 end = ends.next() => if let Some(peer) = end.and_then(|it| it.peer) {
                     self.left(&[peer.connection]);
                 },
+                () = station.when(move |core| core.full_peers() < full_peers), if full_peers > 0 => {
+                    full_peers = 0;
+                    self.retry_now();
+                }
                 route = self.sinks.recv_many(&mut batch, BATCH_MESSAGES) => {
-                    self.publish(route, &batch);
+                    full_peers = self.publish(route, &batch).unwrap_or(full_peers);
                     super::pace(batch.drain(..).count()).await;
                 }
             }
@@ -111,10 +117,14 @@ impl Publisher {
             self.left(&[peer.connection]);
         }
         self.count();
+        self.retry_now();
+        Ok(())
+    }
+
+    fn retry_now(&self) {
         for sink in &self.sinks.routes {
             sink.handle.retry_now();
         }
-        Ok(())
     }
 
     fn left(&mut self, connections: &[u64]) {
@@ -147,26 +157,45 @@ impl Publisher {
         }
     }
 
-    fn publish(&mut self, route: usize, batch: &[Delivery]) {
+    /// Publishes a batch. Returns the number of full peers if a message has to wait for one.
+    fn publish(&mut self, route: usize, batch: &[Delivery]) -> Option<usize> {
         let sink = &mut self.sinks.routes[route];
-        let prepare = |delivery: &Delivery| Some((delivery.id, sink.prepare(delivery)?));
-        let messages: Vec<(DeliveryId, Frames)> = batch.iter().filter_map(prepare).collect();
+        let prepared = batch
+            .iter()
+            .filter_map(|delivery| Some((delivery, sink.prepare(delivery)?)));
+        let messages: Vec<_> = prepared.collect();
+        let mut results = Vec::with_capacity(messages.len());
+        let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
         let mut core = lock(&self.station.socket.shared.core);
-        let publish = |(id, frames)| (id, outcome(core.publish_counted(frames)));
-        let results: Vec<_> = messages.into_iter().map(publish).collect();
+        for (delivery, frames) in messages {
+            let published = match waiting_keys.contains(&delivery.key) {
+                true => Err(Error::Again),
+                false => core.publish_counted(frames, sink.config.waits_for_room),
+            };
+            match published {
+                Ok(copies) => results.push((delivery.id, outcome(copies))),
+                Err(Error::Again) => {
+                    waiting_keys.insert(delivery.key);
+                    waiting.push(delivery.id);
+                }
+                Err(_) => results.push((delivery.id, Outcome::Unavailable)),
+            }
+        }
+        let full_peers = (!waiting.is_empty()).then(|| core.full_peers());
         drop(core);
         sink.handle.complete(results);
+        for id in waiting {
+            let reason = "all subscribers of the topic are at their high-water mark";
+            sink.handle.fail(id, Outcome::Unavailable, reason);
+        }
+        full_peers
     }
 }
 
-fn outcome(published: Result<Copies, Error>) -> Outcome {
-    let Ok(Copies { queued, dropped }) = published else {
-        return Outcome::Unavailable;
-    };
+const fn outcome(Copies { queued, dropped }: Copies) -> Outcome {
     match (queued, dropped) {
         (0, 0) => Outcome::Dropped(DropCause::NoSubscriber),
-        // PUB drops at the high-water mark. Waiting for one subscriber would stall all others.
-        (0, _) => Outcome::Dropped(DropCause::QueueFull),
+        // A subscriber at its high-water mark misses its copy, as it does behind libzmq.
         (copies, dropped) => Outcome::Fanned { copies, dropped },
     }
 }

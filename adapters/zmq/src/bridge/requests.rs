@@ -112,19 +112,21 @@ impl Requests {
             return None;
         }
         let (envelope, body) = frames.split_at(at + 1);
-        let request = match self.intake.envelope(&known, body, Instant::now()) {
-            Ok(request) => request,
-            Err(error) => {
-                let outcome = Outcome::Dropped(error.cause);
-                self.intake.discard(frames, &outcome);
-                let back = WayBack {
-                    peer: Arc::clone(peer),
-                    envelope: envelope.to_vec(),
-                };
-                self.fail(&back, &outcome);
-                return None;
-            }
-        };
+        let complete = self.intake.check_complete(frames);
+        let request =
+            match complete.and_then(|()| self.intake.envelope(&known, body, Instant::now())) {
+                Ok(request) => request,
+                Err(error) => {
+                    let outcome = Outcome::Dropped(error.cause);
+                    self.intake.discard(frames, &outcome);
+                    let back = WayBack {
+                        peer: Arc::clone(peer),
+                        envelope: envelope.to_vec(),
+                    };
+                    self.fail(&back, &outcome);
+                    return None;
+                }
+            };
         let outcome = call(self.intake.source.fork(), request, known.gone.clone());
         self.station.metrics.pending.add(1);
         self.pending.insert(peer.connection, under_way + 1);

@@ -445,13 +445,13 @@ impl Station {
                 if let Some(peer) = &event.peer {
                     metrics.ended(ended(&event.detail)).add(1);
                     self.forget(peer.connection);
-                    // The socket ends the connection at the frame header, so the topic is unknown.
                     if event.detail.contains("message too large") {
                         warn!(
                             socket = &*self.config.name,
                             error = event.detail,
                             "peer disconnected"
                         );
+                        // The topic of a CURVE frame that was too large to read is unknown.
                         for source in &self.sources {
                             source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
                         }

@@ -21,23 +21,41 @@ pub(crate) struct Copies {
 
 impl Core {
     /// Publishes, and says how many copies that made.
-    pub(crate) fn publish_counted(&mut self, frames: Frames) -> Result<Copies, Error> {
+    ///
+    /// # Errors
+    /// With `waits_for_room`, returns [`Error::Again`] if all subscribers of the message are full.
+    pub(crate) fn publish_counted(
+        &mut self,
+        frames: Frames,
+        waits_for_room: bool,
+    ) -> Result<Copies, Error> {
         let mut targets = std::mem::take(&mut self.scratch);
         targets.clear();
         self.subscriptions.matching(frames.first(), &mut targets);
         targets.sort_unstable();
         targets.dedup();
-        let takes = |id: &&u64| self.pipes.get(id).is_some_and(|pipe| pipe.takes(true));
-        let reached = targets.iter().filter(takes).count();
+        let (mut queued, mut dropped) = (0, 0);
+        let pipes = targets.iter().filter_map(|id| self.pipes.get(id));
+        for pipe in pipes.filter(|pipe| pipe.takes(true)) {
+            match pipe.out_full && !self.options.conflate {
+                true => dropped += 1,
+                false => queued += 1,
+            }
+        }
         self.scratch = targets;
-        let before = self.counters.dropped_hwm;
+        if waits_for_room && queued == 0 && dropped > 0 {
+            return Err(Error::Again);
+        }
         self.send(frames).map_err(|(error, _)| error)?;
-        let dropped = self.counters.dropped_hwm.saturating_sub(before);
-        let dropped = usize::try_from(dropped).unwrap_or(reached).min(reached);
-        Ok(Copies {
-            queued: reached - dropped,
-            dropped,
-        })
+        Ok(Copies { queued, dropped })
+    }
+
+    /// Returns the number of peers that are at their high-water mark.
+    pub(crate) fn full_peers(&self) -> usize {
+        let pipes = self.pipes.values();
+        pipes
+            .filter(|pipe| pipe.takes(true) && pipe.out_full)
+            .count()
     }
 
     /// Returns whether a PUSH or DEALER socket can queue a message for a connected peer.

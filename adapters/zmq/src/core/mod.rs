@@ -126,6 +126,8 @@ pub(crate) struct Core {
     refused: Option<Error>,
     /// Whether the owner reconnects failed endpoints itself, so calls wait instead of failing.
     pub(crate) owner_reconnects: bool,
+    /// Whether an oversized message is truncated for the owner instead of ending its connection.
+    pub(crate) truncates: bool,
     pub(crate) counters: Counters,
     pub(crate) terminated: bool,
     connected: usize,
@@ -171,6 +173,7 @@ impl Core {
             refusals: Refusals::default(),
             refused: None,
             owner_reconnects: false,
+            truncates: false,
             counters: Counters::default(),
             terminated: false,
             connected: 0,

@@ -396,6 +396,9 @@ impl Reader<'_> {
             max_frames: self.shared.options.max_frames,
         };
         let mut decoder = TrafficDecoder::new(limits, open);
+        if lock(&self.shared.core).truncates {
+            decoder = decoder.truncating();
+        }
         let mut batch = VecDeque::new();
         let most = self.shared.options.read_bytes;
         let mut size = FIRST_READ_BYTES.min(most);

@@ -172,6 +172,25 @@ impl FrameDecoder {
         Ok(Some((header.flags, frame)))
     }
 
+    /// Takes the first `keep` bytes of an oversized message frame off the buffer, and returns them
+    /// with the number of bytes that follow. Returns `None` until they have arrived.
+    pub(super) fn cut_start(
+        buffer: &mut BytesMut,
+        keep: u64,
+    ) -> Result<Option<(FrameFlags, BytesMut, u64)>, Violation> {
+        let Some(header) = Header::decode(buffer)? else {
+            return Ok(None);
+        };
+        let keep = keep.min(header.body_bytes);
+        let kept = usize::try_from(keep).unwrap_or(usize::MAX);
+        if buffer.len() < header.header_bytes.saturating_add(kept) {
+            return Ok(None);
+        }
+        buffer.advance(header.header_bytes);
+        let rest = header.body_bytes.saturating_sub(keep);
+        Ok(Some((header.flags, buffer.split_to(kept), rest)))
+    }
+
     /// How many octets the frame at the front of the buffer still needs, when its header is there.
     #[must_use]
     pub fn missing_bytes(&self, buffer: &BytesMut) -> Option<u64> {

@@ -1,6 +1,6 @@
 //! The traffic phase: messages and commands out of frames, with or without CURVE. [zmq 2.2, 3.3, 16]
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 use super::Violation;
 use super::command::Command;
@@ -10,6 +10,9 @@ use super::frames::Frames;
 
 /// Most unknown commands before a connection is closed.
 pub const MAX_UNKNOWN_COMMANDS: u32 = 1000;
+
+/// The largest CURVE frame that is truncated. A frame can only be authenticated as a whole.
+const MAX_SEALED_BYTES: u64 = 64 << 20;
 
 const CURVE_MORE: u8 = 0x01;
 const CURVE_COMMAND: u8 = 0x02;
@@ -50,6 +53,9 @@ pub struct TrafficDecoder {
     partial: Vec<Bytes>,
     partial_bytes: u64,
     unknown: u32,
+    truncates: bool,
+    /// The bytes of a truncated frame that have yet to arrive.
+    skip: u64,
 }
 
 impl TrafficDecoder {
@@ -66,7 +72,21 @@ impl TrafficDecoder {
             partial: Vec::new(),
             partial_bytes: 0,
             unknown: 0,
+            truncates: false,
+            skip: 0,
         }
+    }
+
+    /// Cuts an oversized message to one byte more than the limit, instead of failing. The receiver
+    /// recognizes it by that size.
+    #[must_use]
+    pub fn truncating(mut self) -> Self {
+        self.truncates = true;
+        if self.open.is_some() {
+            let max_bytes = self.limits.max_message_bytes;
+            self.frames = FrameDecoder::new(max_bytes.saturating_add(MAX_SEALED_BYTES));
+        }
+        self
     }
 
     /// Whether a message has begun and not ended.
@@ -94,7 +114,7 @@ impl TrafficDecoder {
     /// Any breach; the connection must be closed.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Incoming>, Violation> {
         loop {
-            let Some((flags, body)) = self.frames.cut(buffer)? else {
+            let Some((flags, body)) = self.next_frame(buffer)? else {
                 return Ok(None);
             };
             let (flags, body) = match &mut self.open {
@@ -102,6 +122,7 @@ impl TrafficDecoder {
                 Some(open) => unseal(open, flags, body)?,
             };
             if flags.command {
+                self.check_size(u64::try_from(body.len()).unwrap_or(u64::MAX))?;
                 let command = Command::decode(&body)?;
                 if command == Command::Unknown {
                     self.unknown = self.unknown.saturating_add(1);
@@ -120,14 +141,55 @@ impl TrafficDecoder {
         }
     }
 
-    fn collect(&mut self, flags: FrameFlags, body: Bytes) -> Result<Option<Frames>, Violation> {
+    fn next_frame(
+        &mut self,
+        buffer: &mut BytesMut,
+    ) -> Result<Option<(FrameFlags, BytesMut)>, Violation> {
+        if self.skip > 0 {
+            let arrived = usize::try_from(self.skip)
+                .unwrap_or(usize::MAX)
+                .min(buffer.len());
+            buffer.advance(arrived);
+            self.skip = self.skip.saturating_sub(arrived as u64);
+        }
+        match self.frames.cut(buffer) {
+            Err(Violation::TooLarge { .. }) if self.truncates && self.open.is_none() => {
+                let keep = self.limits.max_message_bytes.saturating_add(1);
+                let Some((flags, body, rest)) = FrameDecoder::cut_start(buffer, keep)? else {
+                    return Ok(None);
+                };
+                self.skip = rest;
+                Ok(Some((flags, body)))
+            }
+            frame => frame,
+        }
+    }
+
+    const fn check_size(&self, got_bytes: u64) -> Result<(), Violation> {
+        let max_bytes = self.limits.max_message_bytes;
+        match got_bytes > max_bytes {
+            true => Err(Violation::TooLarge {
+                got_bytes,
+                max_bytes,
+            }),
+            false => Ok(()),
+        }
+    }
+
+    fn collect(&mut self, flags: FrameFlags, mut body: Bytes) -> Result<Option<Frames>, Violation> {
         let size = u64::try_from(body.len()).unwrap_or(u64::MAX);
-        let total = self.partial_bytes.saturating_add(size);
-        if total > self.limits.max_message_bytes {
-            return Err(Violation::TooLarge {
-                got_bytes: total,
-                max_bytes: self.limits.max_message_bytes,
-            });
+        let mut total = self.partial_bytes.saturating_add(size);
+        if let Err(too_large) = self.check_size(total) {
+            if !self.truncates {
+                return Err(too_large);
+            }
+            total = self.limits.max_message_bytes.saturating_add(1);
+            let room = usize::try_from(total.saturating_sub(self.partial_bytes));
+            // Copied, because a slice would keep the whole frame alive.
+            body = Bytes::copy_from_slice(body.get(..room.unwrap_or(0)).unwrap_or_default());
+            if body.is_empty() && flags.more {
+                return Ok(None);
+            }
         }
         if self.partial.len() >= self.limits.max_frames {
             return Err(Violation::TooManyFrames {
@@ -260,6 +322,32 @@ mod tests {
             })
         );
         assert!(decode_all(limits, b"\x00\x05").is_err(), "before the body");
+    }
+
+    #[test]
+    fn oversized_message_is_truncated_and_the_next_one_is_intact() {
+        let limits = Limits {
+            max_message_bytes: 4,
+            ..Limits::default()
+        };
+        let wire = b"\x00\x07abcdefg\x01\x02ab\x01\x06cdefgh\x01\x01i\x00\x09jklmnopqr\x00\x02ok";
+        for read_size in 1..=wire.len() {
+            let mut decoder = TrafficDecoder::new(limits, None).truncating();
+            let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
+            for read in wire.chunks(read_size) {
+                buffer.extend_from_slice(read);
+                while let Some(Incoming::Message(frames)) = decoder.decode(&mut buffer).unwrap() {
+                    messages.push(frames.into_vec());
+                }
+            }
+            assert_eq!(messages, [&["abcde"][..], &["ab", "cde", ""], &["ok"]]);
+        }
+        let mut command = BytesMut::from(&b"\x04\x07\x04PINGab"[..]);
+        let mut decoder = TrafficDecoder::new(limits, None).truncating();
+        assert!(matches!(
+            decoder.decode(&mut command),
+            Err(Violation::TooLarge { .. })
+        ));
     }
 
     #[test]

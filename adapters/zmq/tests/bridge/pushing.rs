@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
-use weida_zmq::bridge::FrameLayout;
-use weida_zmq::bridge::config::SocketPattern;
-use weida_zmq::{Context, PullSocket, PushSocket, SocketOptions};
+use weida_zmq::bridge::config::{Auth, Side, SocketPattern};
+use weida_zmq::bridge::metrics::Ended;
+use weida_zmq::bridge::{FrameLayout, Who};
+use weida_zmq::{Context, Message, PullSocket, PushSocket, Security, SocketOptions, curve_keypair};
 
 use crate::world::{World, egress, envelope, eventually, ingress, listener, soon};
 
@@ -54,28 +55,50 @@ async fn zmq_17_4_b3_a_full_route_makes_pushers_wait_and_loses_nothing() {
     assert_eq!(fabric.counters("in").dropped.total(), 0);
 }
 
-/// The socket reads a little more than a payload may have, for topic and way back; the payload may not use that.
 #[tokio::test]
-async fn a_payload_above_the_bound_is_dropped_and_counted() {
-    let fabric = MemoryFabric::new();
-    let probe = fabric.add_ingress("in", SENT);
-    let mut config = listener(SocketPattern::Pull);
-    config.sockets[0].max_message_bytes = 1000;
-    config
-        .ingress
-        .push(ingress("in", Pattern::Push, FrameLayout::Single));
-    let world = World::start(config, &fabric).await;
-    let push = PushSocket::new(&Context::new()).unwrap();
-    push.connect(&world.endpoint).unwrap();
-    for size in [1001, 1000] {
-        push.send(vec![0; size]).await.unwrap();
+async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
+    let (server_secret, server) = curve_keypair();
+    let curve = (
+        Auth::Curve {
+            secret: server_secret,
+            allowed: None,
+        },
+        Security::CurveClient {
+            secret: curve_keypair().0,
+            server,
+        },
+    );
+    for (auth, security) in [(Auth::Anonymous, Security::Null), curve] {
+        let fabric = MemoryFabric::new();
+        fabric.keep_letters();
+        let probe = fabric.add_ingress("in", SENT);
+        let mut config = listener(SocketPattern::Pull);
+        config.sockets[0].max_message_bytes = 1000;
+        config.sockets[0].side = Side::Listener(auth);
+        config.grants[0].who.push(Who::beginning("curve-key:"));
+        config
+            .ingress
+            .push(ingress("in", Pattern::Push, FrameLayout::Single));
+        let world = World::start(config, &fabric).await;
+        let mut options = SocketOptions::default();
+        options.security = security;
+        let push = PushSocket::with_options(&Context::new(), options).unwrap();
+        push.connect(&world.endpoint).unwrap();
+        for sizes in [&[1001][..], &[300_000], &[1, 300_000, 1], &[1000]] {
+            let frames = sizes.iter().map(|size| vec![0; *size]);
+            push.send(Message::multipart(frames)).await.unwrap();
+        }
+        assert_eq!(soon(probe.next()).await.payload.len(), 1000);
+        let counted = || fabric.counters("in").dead_lettered.of(DropCause::TooLarge);
+        eventually("counted on the route", || counted() == 3).await;
+        let letters = fabric.buried();
+        let kept: Vec<_> = letters
+            .iter()
+            .map(|(letter, _)| letter.payload.len())
+            .collect();
+        assert_eq!(kept, [1001, 0, 0]);
+        assert_eq!(world.metrics.ended(Ended::ProtocolError).get(), 0);
     }
-    assert_eq!(soon(probe.next()).await.payload.len(), 1000);
-    assert_eq!(fabric.counters("in").dropped.of(DropCause::TooLarge), 1);
-    // Far above the bound, the socket ends the connection without reading the message.
-    push.send(vec![0; 100_000]).await.unwrap();
-    let too_large = || fabric.counters("in").dropped.of(DropCause::TooLarge);
-    eventually("counted on the route", || too_large() == 2).await;
 }
 
 #[tokio::test]

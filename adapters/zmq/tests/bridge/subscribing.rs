@@ -1,14 +1,15 @@
 //! PUB: a weida source to foreign subscribers, each judged and answered. [zmq 17.2 B2, 17.4]
 
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, DropCause, MemoryFabric, Outcome, Pattern, Topic};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::metrics::{RefusedCause, RefusedOp, RetryCause};
+use weida_bridge::{BoxFuture, DropCause, Fabric, MemoryFabric, Outcome, Pattern, Topic};
 use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
 use weida_zmq::bridge::{Config, FrameLayout, Who, ZEROMQ};
 use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::Raw;
-use crate::world::{World, egress, envelope, eventually, listener, prefixes, soon};
+use crate::world::{SOON, World, egress, envelope, eventually, listener, prefixes, soon};
 
 fn publisher() -> Config {
     let mut config = listener(SocketPattern::XPub);
@@ -212,7 +213,11 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
     let mut lost = false;
     for _ in 0..200 {
         let settled = source.push(envelope("t", &payload));
-        lost |= soon(settled).await == Outcome::Dropped(DropCause::QueueFull);
+        lost |= soon(settled).await
+            == Outcome::Fanned {
+                copies: 0,
+                dropped: 1,
+            };
         if lost {
             break;
         }
@@ -231,6 +236,43 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
         }
     );
     assert_eq!(soon(quick.recv()).await.unwrap().frames(), ["t", "p"]);
+}
+
+#[tokio::test]
+async fn queue_source_waits_for_a_subscriber_at_its_high_water_mark() {
+    let fabric = MemoryFabric::new();
+    // Only room at the subscriber can end such a backoff in time.
+    let backoff = (SOON * 10, SOON * 10);
+    let settings = RouteSettings {
+        at_most_once: true,
+        backoff,
+        ..RouteSettings::default()
+    };
+    fabric.add_route("out", settings);
+    let mut config = publisher();
+    config.sockets[0].options.send_hwm = 4;
+    config.egress[0].waits_for_room = true;
+    let world = World::start(config, &fabric).await;
+    let mut options = SocketOptions::default();
+    options.recv_hwm = 4;
+    let subscriber = SubSocket::with_options(&Context::new(), options).unwrap();
+    subscriber.subscribe("").unwrap();
+    subscriber.connect(&world.endpoint).unwrap();
+    eventually("applied", || world.metrics.subscriptions.get() == 1).await;
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for number in 0..200 {
+        source.push(None, envelope("t", &[number; 1024]));
+    }
+    source.acks(&mut Vec::new()).await;
+    for number in 0..200 {
+        assert_eq!(
+            soon(subscriber.recv()).await.unwrap().frames()[1][0],
+            number
+        );
+    }
+    let counters = fabric.counters("out");
+    assert_eq!(counters.dropped.total(), 0);
+    assert!(counters.retries(RetryCause::Refused) > 0, "it had to wait");
 }
 
 #[tokio::test]

@@ -227,9 +227,14 @@ fn options(own: &View<'_>, pattern: SocketPattern, report: &mut Report) -> Socke
     options.recv_hwm = own.int("rcvhwm").unwrap_or(options.recv_hwm);
     options.queue_bytes = own.bytes("queue_bytes").unwrap_or(QUEUE_BYTES);
     options.linger = own.duration("linger").unwrap_or(options.linger);
-    options.heartbeat_ivl = own
-        .duration("heartbeat_ivl")
-        .unwrap_or(Duration::from_secs(10));
+    // A libzmq peer at its high-water mark stops reading, so it answers no pings although it is
+    // alive. Sockets that can fill a peer's queue rely on TCP keepalive instead.
+    let fills_peer = matches!(
+        pattern,
+        SocketPattern::Pub | SocketPattern::XPub | SocketPattern::Push
+    );
+    let heartbeat = Duration::from_secs(if fills_peer { 0 } else { 10 });
+    options.heartbeat_ivl = own.duration("heartbeat_ivl").unwrap_or(heartbeat);
     options.heartbeat_timeout = own.duration("heartbeat_timeout");
     options.heartbeat_ttl = own.duration("heartbeat_ttl").unwrap_or_default();
     options.backlog = own.int("backlog").unwrap_or(options.backlog);
@@ -238,10 +243,14 @@ fn options(own: &View<'_>, pattern: SocketPattern, report: &mut Report) -> Socke
     options.recv_buffer_bytes = own.bytes("rcvbuf");
     options.tos = own.int("tos");
     options.keepalive = Keepalive {
-        enabled: own.bool("tcp_keepalive"),
-        idle: own.duration("tcp_keepalive_idle"),
-        interval: own.duration("tcp_keepalive_intvl"),
-        count: own.int("tcp_keepalive_cnt"),
+        enabled: own.bool("tcp_keepalive").or(Some(true)),
+        idle: own
+            .duration("tcp_keepalive_idle")
+            .or(Some(Duration::from_secs(10))),
+        interval: own
+            .duration("tcp_keepalive_intvl")
+            .or(Some(Duration::from_secs(5))),
+        count: own.int("tcp_keepalive_cnt").or(Some(3)),
     };
     options.tcp_maxrt = own.duration("tcp_maxrt");
     options

@@ -93,8 +93,8 @@ const OPTIONS: [Key; 17] = [
     now(
         "heartbeat_ivl",
         Kind::Duration(0, HOUR),
-        "`\"10s\"`",
-        "Time between pings; `\"0s\"` for none.",
+        "`\"10s\"`; `\"0s\"` for `pub`, `xpub` and `push`",
+        "Time between pings; `\"0s\"` for none. A libzmq peer answers none while its receive queue is full.",
     ),
     now(
         "heartbeat_timeout",
@@ -133,28 +133,23 @@ const OPTIONS: [Key; 17] = [
         "the system's",
         "IPv4 type of service.",
     ),
-    now(
-        "tcp_keepalive",
-        Kind::Bool,
-        "the system's",
-        "TCP keepalive.",
-    ),
+    now("tcp_keepalive", Kind::Bool, "`true`", "TCP keepalive."),
     now(
         "tcp_keepalive_idle",
         Kind::Duration(1000, HOUR),
-        "the system's",
+        "`\"10s\"`",
         "Silence before its first probe.",
     ),
     now(
         "tcp_keepalive_intvl",
         Kind::Duration(1000, HOUR),
-        "the system's",
+        "`\"5s\"`",
         "Time between its probes.",
     ),
     now(
         "tcp_keepalive_cnt",
         Kind::Int(1, 127),
-        "the system's",
+        "`3`",
         "Unanswered probes that end the connection.",
     ),
     now(
