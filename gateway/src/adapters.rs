@@ -22,7 +22,7 @@ pub(crate) fn plans(
     own: GatewayId,
 ) -> Vec<Plan> {
     let mut plans = zmq::plans(config, logins);
-    plans.extend(nats::plans(config));
+    plans.extend(nats::plans(config, own));
     plans.extend(amqp::plans(config, logins, termini, own));
     plans
 }

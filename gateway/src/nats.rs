@@ -3,23 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_bridge::Fabric;
 use weida_bridge::metrics as names;
-use weida_nats::client::{BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin};
+use weida_bridge::{Fabric, GatewayId};
+use weida_nats::client::{
+    BrokerSink, BrokerSource, ConnectorConfig, ConsumerName, DefaultConsumer, NatsConnector,
+    Origin, StreamReader,
+};
 use weida_nats::metrics::{BrokerMetrics, BrokerState, Kind, Sample};
 
 use crate::config::Config;
-use crate::config::valid::{ForeignEnd, NatsEnd, NatsPlace, Ordering, RouteConfig};
+use crate::config::valid::{ForeignEnd, NatsEnd, NatsPlace, Ordering, RouteConfig, Unroutable};
 use crate::drain::drain_of_adapters;
 use crate::logging::line;
 use crate::place::{Made, Plan, Run};
 use crate::state::{AdapterSample, BrokerView, Value};
 
 /// Every NATS server of a configuration.
-pub(crate) fn plans(config: &Config) -> Vec<Plan> {
-    let all = translate(config);
+pub(crate) fn plans(config: &Config, own: GatewayId) -> Vec<Plan> {
+    let all = translate(config, own);
     let brokers = config.brokers.iter().filter(|it| it.nats().is_some());
     let plans = brokers.map(|broker| {
         let mut one = all.clone();
@@ -66,7 +70,7 @@ fn run(connector: NatsConnector) -> Run {
 /// What the connector refuses of a configuration, without opening anything.
 #[must_use]
 pub fn refused(config: &Config) -> Vec<String> {
-    match translate(config).check() {
+    match translate(config, GatewayId([0; 8])).check() {
         Ok(()) => Vec::new(),
         Err(error) => error.refused.iter().map(ToString::to_string).collect(),
     }
@@ -115,7 +119,8 @@ fn sample(sample: Sample) -> AdapterSample {
     }
 }
 
-fn translate(config: &Config) -> ConnectorConfig {
+fn translate(config: &Config, own: GatewayId) -> ConnectorConfig {
+    let readers: Vec<_> = config.routes.iter().filter_map(default_reader).collect();
     let (mut sources, mut sinks) = (Vec::new(), Vec::new());
     for route in &config.routes {
         if let Some(ForeignEnd::Nats(NatsEnd {
@@ -125,9 +130,9 @@ fn translate(config: &Config) -> ConnectorConfig {
         })) = route.from.foreign()
         {
             sources.push(BrokerSource {
-                route: route.route.clone(),
+                route: route.source_route(),
                 broker: (**broker).into(),
-                from: origin(route, from),
+                from: origin(route, from, &readers, own),
             });
         }
         if let Some(ForeignEnd::Nats(end)) = route.to.foreign()
@@ -135,6 +140,10 @@ fn translate(config: &Config) -> ConnectorConfig {
         {
             sinks.push(BrokerSink {
                 allow_headers: end.allow_headers.clone(),
+                needs_subscriber: route.on_unroutable != Unroutable::Filter
+                    && (route.sets_on_unroutable || !route.accepts_loss)
+                    && !route.route.is_request
+                    && !matches!(route.from.foreign(), Some(ForeignEnd::Letters(_))),
                 ..BrokerSink::new(route.sink_route(), &end.broker, to.clone())
             });
         }
@@ -151,8 +160,37 @@ fn translate(config: &Config) -> ConnectorConfig {
     }
 }
 
+/// Returns the stream and the identifying facts of a route that reads through a default consumer.
+fn default_reader(route: &RouteConfig) -> Option<(&str, StreamReader)> {
+    let Some(ForeignEnd::Nats(NatsEnd {
+        broker,
+        place: NatsPlace::From(Origin::Stream(from)),
+        ..
+    })) = route.from.foreign()
+    else {
+        return None;
+    };
+    let ConsumerName::Default(_) = from.consumer else {
+        return None;
+    };
+    // The digest only tells renamed routes apart, so it may change with a release.
+    let digest = Sha256::digest(format!("{broker} {:?} {}", route.to, route.route.topic));
+    let digest = u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
+    let reader = StreamReader {
+        route: route.route.id.as_str().into(),
+        destination: format!("{digest:08x}").into(),
+        filters: from.filters.clone(),
+    };
+    Some((&from.stream, reader))
+}
+
 /// What is read there, with the bounds that stand on the route.
-fn origin(route: &RouteConfig, from: &Origin) -> Origin {
+fn origin(
+    route: &RouteConfig,
+    from: &Origin,
+    readers: &[(&str, StreamReader)],
+    own: GatewayId,
+) -> Origin {
     let mut from = from.clone();
     match &mut from {
         Origin::Subject(from) => {
@@ -162,6 +200,18 @@ fn origin(route: &RouteConfig, from: &Origin) -> Origin {
         Origin::Stream(from) => {
             // Clients that share a consumer cannot keep an order.
             from.exclusive = route.flow.ordering != Ordering::None;
+            if let Some((stream, reader)) = default_reader(route) {
+                // Those of other brokers too, because two brokers may be the same server.
+                let others = readers
+                    .iter()
+                    .filter(|(name, other)| *name == stream && *other != reader);
+                from.consumer = ConsumerName::Default(DefaultConsumer {
+                    prefix: format!("weida-{own}-").into(),
+                    others: others.map(|(_, other)| other.clone()).collect(),
+                    reader,
+                });
+                from.exclusive = true;
+            }
             from.in_flight = match route.flow.ordering {
                 // One that comes again would stand behind those that came after it.
                 Ordering::Total => 1,

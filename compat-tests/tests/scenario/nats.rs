@@ -2,6 +2,7 @@
 
 mod bridges;
 mod chain;
+mod defaults;
 mod joined;
 mod kills;
 mod poison;

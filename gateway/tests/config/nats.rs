@@ -6,7 +6,7 @@ use std::time::Duration;
 use weida_bridge::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::adapters;
 use weida_gateway::config::valid::{
-    Answers, ForeignEnd, NatsEnd, NatsPlace, Origin, Provision, RouteConfig, Target,
+    Answers, ConsumerName, ForeignEnd, NatsEnd, NatsPlace, Origin, Provision, RouteConfig, Target,
 };
 use weida_gateway::config::{Config, Input, load_for};
 
@@ -120,7 +120,8 @@ timeout = "2s"
     let NatsPlace::From(Origin::Stream(from)) = &end(&jobs).place else {
         panic!("{jobs:?}");
     };
-    assert_eq!((&*from.stream, &*from.consumer), ("JOBS", "weida"));
+    assert_eq!(&*from.stream, "JOBS");
+    assert_eq!(from.consumer, ConsumerName::Configured("weida".into()));
     assert_eq!(from.provision, Provision::Passive);
     assert_eq!(from.ack_wait, Some(Duration::from_secs(30)));
     let archive = route(&config, "archive");
@@ -309,7 +310,8 @@ fn nats_12_what_is_refused() {
     ] {
         assert_eq!(from(&format!("{stream}, {wrong}")), [code], "{wrong}");
     }
-    assert_eq!(from("stream = \"S\""), ["E009"]);
+    assert_eq!(from("stream = \"S\""), [""; 0]);
+    assert_eq!(from("stream = \"S\", provision = \"passive\""), ["E009"]);
     assert_eq!(
         from("stream = \"S\", consumer = \"c\", subject = \"a\""),
         ["E031"]

@@ -15,7 +15,6 @@ mod source;
 
 use std::convert::Infallible;
 
-use tokio_util::sync::CancellationToken;
 use weida_bridge::ConnectionState;
 
 pub use self::names::{NATS, reserved_subjects};
@@ -48,8 +47,8 @@ pub(crate) struct Idle;
 impl Role for Idle {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        let serves = seat.attend(&mut wire, stop.cancelled());
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+        let serves = seat.attend(&mut wire, seat.stop.cancelled());
         serves.await.map_or_else(|end| end, |()| End::SHUTDOWN)
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use weida_bridge::{AckOn, DeliveryClass, Route};
 
 use super::config::{
-    Auth, Broker, BrokerSink, BrokerSource, ConnectorConfig, Origin, Provision, StreamOrigin,
-    SubjectOrigin, Target,
+    Auth, Broker, BrokerSink, BrokerSource, ConnectorConfig, ConsumerName, Origin, Provision,
+    StreamOrigin, SubjectOrigin, Target,
 };
 use crate::codec::{Subject, is_filter, overlap};
 use crate::error::{ConfigError, Refused};
@@ -49,8 +49,18 @@ impl ConnectorConfig {
                 refused.push(Refused::NoTimeout { route: name(route) });
             }
         }
-        for source in &self.sources {
+        for (index, source) in self.sources.iter().enumerate() {
             source.check(self.broker(&source.broker), &mut refused);
+            if self.sources[..index]
+                .iter()
+                .any(|other| source.contends_with(other))
+            {
+                refused.push(Refused::Promise {
+                    route: name(&source.route),
+                    why: "another route reads the same consumer with a different filter_subject; \
+                          give each route its own consumer",
+                });
+            }
         }
         for sink in &self.sinks {
             sink.check(self.broker(&sink.broker), &mut refused);
@@ -201,6 +211,17 @@ impl Judge<'_> {
 }
 
 impl BrokerSource {
+    /// Returns whether two routes would keep changing the filter of one consumer.
+    fn contends_with(&self, other: &Self) -> bool {
+        let (Origin::Stream(ours), Origin::Stream(theirs)) = (&self.from, &other.from) else {
+            return false;
+        };
+        let covers = |one: &[Subject], two: &[Subject]| two.iter().all(|each| one.contains(each));
+        self.broker == other.broker
+            && (&ours.stream, &ours.consumer) == (&theirs.stream, &theirs.consumer)
+            && !(covers(&ours.filters, &theirs.filters) && covers(&theirs.filters, &ours.filters))
+    }
+
     fn check(&self, broker: Option<&Broker>, refused: &mut Vec<Refused>) {
         let route = &self.route;
         let lossless = route.delivery == DeliveryClass::AtLeastOnce;
@@ -256,7 +277,9 @@ impl SubjectOrigin {
 impl StreamOrigin {
     fn check(&self, judge: &mut Judge<'_>) {
         judge.object("stream", &self.stream);
-        judge.object("consumer", &self.consumer);
+        if let ConsumerName::Configured(name) = &self.consumer {
+            judge.object("consumer", name);
+        }
         for filter in &self.filters {
             judge.subject("filter_subject", filter);
         }
@@ -287,7 +310,7 @@ impl StreamOrigin {
         );
         judge.cannot(
             !self.stream_subjects.is_empty() && self.provision == Provision::Passive,
-            "stream_subjects requires provision = \"ensure\" or \"update\"",
+            "stream_subjects requires provision = \"ensure\"",
         );
     }
 }

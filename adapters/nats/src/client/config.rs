@@ -310,7 +310,7 @@ pub struct StreamOrigin {
     /// The stream.
     pub stream: Box<str>,
     /// Its durable consumer.
-    pub consumer: Box<str>,
+    pub consumer: ConsumerName,
     /// What the consumer picks; everything when empty.
     pub filters: Vec<Subject>,
     /// Whether a missing consumer is made. Default: it has to be there.
@@ -342,7 +342,7 @@ impl StreamOrigin {
     pub fn new(stream: &str, consumer: &str) -> Self {
         Self {
             stream: stream.into(),
-            consumer: consumer.into(),
+            consumer: ConsumerName::Configured(consumer.into()),
             filters: Vec::new(),
             provision: Provision::Passive,
             stream_subjects: Vec::new(),
@@ -358,15 +358,45 @@ impl StreamOrigin {
     }
 }
 
+/// How a route finds its durable consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConsumerName {
+    /// The name that the operator chose.
+    Configured(Box<str>),
+    /// A consumer that belongs to this gateway. It stays with its route when the route is renamed
+    /// or edited.
+    Default(DefaultConsumer),
+}
+
+/// The facts that identify a route's default consumer among the consumers of its stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DefaultConsumer {
+    /// The start of the names of this gateway's consumers. It must be unique to the installation.
+    pub prefix: Box<str>,
+    /// The route itself.
+    pub reader: StreamReader,
+    /// The gateway's other routes that read the stream through a default consumer.
+    pub others: Vec<StreamReader>,
+}
+
+/// A route that reads a stream through a default consumer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StreamReader {
+    /// The name of the route.
+    pub route: Box<str>,
+    /// A digest of the route's destination, without spaces.
+    pub destination: Box<str>,
+    /// The filter subjects; empty for the whole stream.
+    pub filters: Vec<Subject>,
+}
+
 /// What is done about objects at the server. None is ever deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provision {
     /// They have to be there, as they are asked for.
     Passive,
-    /// What is missing is made; what is there has to be as it is asked for.
+    /// Creates what is missing, and updates a consumer that differs from the route.
     Ensure,
-    /// What is missing is made, what differs is changed.
-    Update,
 }
 
 /// How sure we are of an acknowledgement.
@@ -398,6 +428,9 @@ pub struct BrokerSink {
     pub to: Target,
     /// Headers that change what a stream does with a message (`Nats-…`) and may cross. Default: none.
     pub allow_headers: MetaNames,
+    /// Whether a message to a core subject counts as delivered only if it has a subscriber. Such
+    /// messages carry a reply subject, at which the server reports "no responders". Default: false.
+    pub needs_subscriber: bool,
 }
 
 impl BrokerSink {
@@ -409,6 +442,7 @@ impl BrokerSink {
             broker: broker.into(),
             to,
             allow_headers: MetaNames::default(),
+            needs_subscriber: false,
         }
     }
 }

@@ -9,7 +9,7 @@ use tracing::{Instrument, error_span};
 use weida_bridge::{Fabric, RouteId, Scope};
 
 use super::approach::Approach;
-use super::config::{ConnectorConfig, Origin, StreamTarget, Target};
+use super::config::{ConnectorConfig, ConsumerName, Origin, StreamOrigin, StreamTarget, Target};
 use super::link::Link;
 use super::role::{Role, Seat};
 use crate::bridge::{self, Idle, Work};
@@ -108,6 +108,7 @@ impl NatsConnector {
         let object = format!("broker {broker:?}{object}");
         let seat = Seat {
             metrics: Arc::clone(&approach.metrics),
+            stop: CancellationToken::new(),
             drain: self.drain,
             alone: true,
         };
@@ -166,7 +167,12 @@ impl NatsConnector {
 fn describe_origin(origin: &Origin) -> String {
     match origin {
         Origin::Subject(from) => format!(", subject {:?}", from.subject.as_str()),
-        Origin::Stream(from) => format!(", stream {:?}, consumer {:?}", from.stream, from.consumer),
+        Origin::Stream(StreamOrigin {
+            stream, consumer, ..
+        }) => match consumer {
+            ConsumerName::Configured(name) => format!(", stream {stream:?}, consumer {name:?}"),
+            ConsumerName::Default(_) => format!(", stream {stream:?}"),
+        },
         Origin::Bucket { bucket, .. } => format!(", bucket {bucket:?}"),
     }
 }

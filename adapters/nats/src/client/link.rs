@@ -32,6 +32,7 @@ pub(super) struct Link<R> {
 impl<R: Role> Link<R> {
     /// Keeps the route connected until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
+        self.seat.stop = stop.clone();
         let reconnect = self.approach.broker.reconnect;
         let mut pause = Backoff::from(reconnect);
         let metrics = Arc::clone(&self.seat.metrics);
@@ -99,7 +100,7 @@ impl<R: Role> Link<R> {
         let end = tokio::select! {
             biased;
             () = asked_again => End::ASKED,
-            end = self.role.serve(connection, &self.seat, stop) => end,
+            end = self.role.serve(connection, &self.seat) => end,
         };
         // Before the messages in flight are completed, so that the route does not resend them yet.
         self.report(&end);

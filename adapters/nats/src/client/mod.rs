@@ -32,8 +32,8 @@ mod wire;
 
 pub use config::{
     AckMode, Answers, Auth, BadAddr, Broker, BrokerAddr, BrokerSink, BrokerSource, BrokerTls,
-    ConnectorConfig, Origin, Provision, Reconnect, Secret, Start, StreamOrigin, StreamTarget,
-    SubjectOrigin, Target,
+    ConnectorConfig, ConsumerName, DefaultConsumer, Origin, Provision, Reconnect, Secret, Start,
+    StreamOrigin, StreamReader, StreamTarget, SubjectOrigin, Target,
 };
 pub use connector::NatsConnector;
 

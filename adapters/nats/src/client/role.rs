@@ -41,12 +41,11 @@ pub(crate) trait Connect: Send + Sized {
 pub(crate) trait Role: Send + 'static {
     type Connection: Connect;
 
-    /// Serves until the connection ends; after `stop` until what is on its way is finished, or its time is over.
+    /// Serves until the connection ends; after `seat.stop` until what is on its way is finished, or its time is over.
     fn serve(
         &mut self,
         connection: Self::Connection,
         seat: &Seat,
-        stop: &CancellationToken,
     ) -> impl Future<Output = End> + Send;
 
     /// Goes on with what needs no connection.
@@ -66,6 +65,8 @@ pub(crate) trait Role: Send + 'static {
 /// Where a role sits: how it is heard above.
 pub(crate) struct Seat {
     pub(crate) metrics: Arc<BrokerMetrics>,
+    /// Cancelled at shutdown.
+    pub(crate) stop: CancellationToken,
     /// How long a role may finish what is on its way after its stop.
     pub(crate) drain: Duration,
     /// There is no other server to go to.

@@ -15,6 +15,7 @@ with_both! {
     nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route;
     nats_18_14_a_restart_keeps_the_consumer_and_its_place;
     an_update_changes_what_the_route_names_and_nothing_else;
+    changed_filter_keeps_the_backlog;
 }
 
 async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version: Version) {
@@ -77,7 +78,7 @@ async fn an_update_changes_what_the_route_names_and_nothing_else(version: Versio
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", Outcome::Receipt);
     let origin = StreamOrigin {
-        provision: Provision::Update,
+        provision: Provision::Ensure,
         ack_wait: Some(Duration::from_secs(7)),
         ..StreamOrigin::new("ORDERS", "weida")
     };
@@ -96,6 +97,42 @@ async fn an_update_changes_what_the_route_names_and_nothing_else(version: Versio
         (json!("new"), json!("ours"))
     );
     world.stop().await;
+}
+
+async fn changed_filter_keeps_the_backlog(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    // Each filter reads the messages that were published while the one before it was in place.
+    let edits = [
+        (&["orders.a"][..], &[][..]),
+        (&[], &["orders.a", "orders.b"]),
+        (&["orders.b"], &["orders.b"]),
+        (&["orders.>"], &["orders.a", "orders.b"]),
+    ];
+    for (filters, backlog) in edits {
+        for name in backlog {
+            client.keep(name, name).await;
+        }
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let origin = StreamOrigin {
+            filters: filters.iter().copied().map(subject).collect(),
+            ..orders()
+        };
+        let sources = vec![consumes("in", origin)];
+        let world = World::start(broker_of(&server), fabric, sources, Vec::new());
+        if filters == ["orders.>"] && server.version() < (2, 10) {
+            let is_refused =
+                |state| matches!(state, ConnectionState::Failed(why) if why.contains("2.10"));
+            world.reaches("in", is_refused).await;
+        } else {
+            world.here("in").await;
+            for name in backlog {
+                assert_eq!(next(&probe).await.payload, *name);
+            }
+            client.settled("ORDERS", "weida", 0).await;
+        }
+        world.stop().await;
+    }
 }
 
 /// [nats rule 5]: 2.9 takes such a consumer, forgets its filters, and would deliver everything.

@@ -21,6 +21,7 @@ use crate::world::{
 with_both! {
     nats_19_n09_exhausted_message_is_fetched_from_the_stream;
     nats_19_n09_what_was_acknowledged_is_no_dead_letter;
+    message_exhausted_without_a_gateway_is_delivered_first;
     nats_4_what_cannot_go_through_its_route_is_kept_aside;
 }
 
@@ -103,6 +104,37 @@ async fn nats_19_n09_what_was_acknowledged_is_no_dead_letter(version: Version) {
         world.stop().await;
         assert_eq!((probe.seen(), fabric.buried().len()), (1, 0));
     }
+}
+
+async fn message_exhausted_without_a_gateway_is_delivered_first(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    impatient(&client, 2).await;
+    let advisories = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
+    let mut advisories = client.0.subscribe(advisories).await.unwrap();
+    client.keep("orders.new", "exhausted").await;
+    for _ in 0..2 {
+        take(&client, "exhausted").await;
+    }
+    // The server gives the message up when it is due for this request.
+    let pull = "$JS.API.CONSUMER.MSG.NEXT.ORDERS.weida";
+    let inbox = client.0.new_inbox();
+    let mut unanswered = client.0.subscribe(inbox.clone()).await.unwrap();
+    client
+        .0
+        .publish_with_reply(pull, inbox, "".into())
+        .await
+        .unwrap();
+    timeout(PATIENCE, advisories.next()).await.unwrap().unwrap();
+    unanswered.unsubscribe().await.unwrap();
+    client.settled("ORDERS", "weida", 0).await;
+    client.keep("orders.new", "later").await;
+    let (world, probe) = start(&server, Outcome::Receipt);
+    for payload in ["exhausted", "later"] {
+        assert_eq!(next(&probe).await.payload, payload);
+    }
+    world.stop().await;
+    let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
+    assert_eq!((probe.seen(), &info["num_redelivered"]), (2, &json!(0)));
 }
 
 /// A work queue has what nobody acknowledged: nothing that was given up hides behind messages that somebody has.

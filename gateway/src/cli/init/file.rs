@@ -249,7 +249,7 @@ to = {{ weida = "/{name}", pattern = "publish" }}
 name = "{name}-in"
 from = {{ broker = "{name}", subject = "{reads}" }}
 to = {{ weida = "/{name}", pattern = "publish" }}
-# Core NATS stores nothing. To read from JetStream, use `stream` and `consumer`.
+# Core NATS stores nothing. To read from JetStream, use `stream`.
 
 [[route]]                          # a weida push to /to-{name} with topic cmd.7.open goes to that subject
 name = "{name}-out"

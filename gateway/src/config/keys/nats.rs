@@ -86,11 +86,11 @@ pub(super) const FROM: &[Key] = &[
         "`false`",
         "NATS `subject`: read subjects of the server itself too.",
     ),
-    now("stream", Kind::Str, "", "NATS: a stream; with `consumer`."),
+    now("stream", Kind::Str, "", "NATS: a JetStream stream."),
     now(
         "consumer",
         Kind::Str,
-        "",
+        "one for this route and gateway",
         "NATS `stream`: its durable pull consumer. Gateways that name the same one share its messages.",
     ),
     now(
@@ -102,8 +102,8 @@ pub(super) const FROM: &[Key] = &[
     now(
         "provision",
         Kind::Choice(&[has("passive"), has("ensure"), has("update")]),
-        "`\"passive\"`",
-        "NATS `stream`: the consumer has to be there as the route says; `ensure` makes a missing one, `update` changes one that differs.",
+        "`\"passive\"` with `consumer`, else `\"ensure\"`",
+        "NATS `stream`: with `passive` the consumer must exist and match the route. `ensure` creates or updates it; `update` is the same.",
     ),
     now(
         "stream_subjects",

@@ -37,8 +37,8 @@ pub use listen::{
     WebSocket, WeidaListen, WillOnShutdown,
 };
 pub use nats::{
-    AckMode, Answers, NatsBroker, NatsEnd, NatsPlace, Origin, Provision, Start, StreamOrigin,
-    StreamTarget, SubjectOrigin, Target,
+    AckMode, Answers, ConsumerName, DefaultConsumer, NatsBroker, NatsEnd, NatsPlace, Origin,
+    Provision, Start, StreamOrigin, StreamTarget, SubjectOrigin, Target,
 };
 pub(crate) use route::NODES;
 pub use route::{

@@ -8,8 +8,8 @@ use weida_nats::codec::Subject;
 use super::ReplyMode;
 
 pub use weida_nats::client::{
-    AckMode, Answers, Broker as NatsBroker, Origin, Provision, Start, StreamOrigin, StreamTarget,
-    SubjectOrigin, Target,
+    AckMode, Answers, Broker as NatsBroker, ConsumerName, DefaultConsumer, Origin, Provision,
+    Start, StreamOrigin, StreamTarget, SubjectOrigin, Target,
 };
 
 /// A NATS server as source or destination.

@@ -3,12 +3,14 @@
 //! | File | Job |
 //! | --- | --- |
 //! | `encode` | builds the subject and headers of a message |
+//! | `inbox` | the replies to publishes |
 //! | `outbox` | the deliveries that a publisher holds |
 //! | `publisher` | publishes to subjects, streams and buckets |
 //! | `stream` | the acknowledgements of a stream or bucket |
 //! | `requester` | sends requests and gets values from a bucket |
 
 mod encode;
+mod inbox;
 mod outbox;
 mod publisher;
 mod requester;

@@ -121,7 +121,8 @@ impl Outbox {
     }
 
     /// Rejects the oldest message to `subject`. The server sends one error for each denied publish.
-    pub(super) fn deny(&mut self, subject: &str) {
+    /// Returns whether there was such a message.
+    pub(super) fn deny(&mut self, subject: &str) -> bool {
         let mut in_flight = self.in_flight.iter();
         let position = in_flight.position(|message| message.subject.as_str() == subject);
         if let Some(message) = position.and_then(|at| self.in_flight.remove(at)) {
@@ -132,6 +133,7 @@ impl Outbox {
                 reason,
             );
         }
+        position.is_some()
     }
 
     /// Returns a message to the route, and with it the unsent messages of its key.

@@ -1,21 +1,23 @@
 //! Publishes a route's messages to subjects, a stream or a bucket.
 //!
 //! Core NATS does not acknowledge a publish. A `PING` behind each batch shows that the server has
-//! read it, because the server reports a denied publish before its `PONG`.
+//! read it, because the server reports a denied publish, or one without a subscriber, before its
+//! `PONG`.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-use weida_bridge::{AckOn, ConnectionState, SinkHandle};
+use tracing::{info, warn};
+use weida_bridge::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
 
+use super::inbox;
 use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
 use crate::bridge::ended;
 use crate::client::{Broker, BrokerSink, Connection, End, Event, Notice, Role, Seat};
+use crate::codec::{MessageRef, Subject};
 
 /// The most deliveries taken from the route at once.
 const BATCH: usize = 1024;
@@ -23,6 +25,9 @@ const BATCH: usize = 1024;
 const MAX_HELD: usize = 65_536;
 /// How often a stream's unanswered publishes are checked.
 const TICK: Duration = Duration::from_millis(250);
+/// The token of a core publish is the number of its `PING`, followed by this many bits of its
+/// position among the held messages.
+const POSITION_BITS: u32 = 20;
 
 /// The sink of a route that publishes.
 pub(crate) struct Publisher {
@@ -31,6 +36,10 @@ pub(crate) struct Publisher {
     stream: Option<StreamOptions>,
     /// Whether a core publish waits for its `PONG`.
     wants_receipt: bool,
+    /// Set if a core publish needs a subscriber.
+    inbox_prefix: Option<Subject>,
+    /// Where the server reports on this connection that a core publish had no subscriber.
+    inbox: Option<Subject>,
 }
 
 impl Publisher {
@@ -38,24 +47,33 @@ impl Publisher {
         Self {
             outbox: Outbox::new(broker, config, sink),
             stream: StreamOptions::new(broker, &config.to),
-            wants_receipt: config.route.ack_on != AckOn::Sent,
+            wants_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
+            inbox_prefix: config.needs_subscriber.then(|| broker.inbox_prefix.clone()),
+            inbox: None,
         }
     }
 
-    async fn run(
-        &mut self,
-        connection: &mut Connection,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> Result<Infallible, End> {
+    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<Infallible, End> {
         let mut stream = match &self.stream {
             Some(options) => Some(StreamSession::open(options, connection, seat).await?),
             None => None,
         };
+        if let (None, Some(prefix)) = (&stream, &self.inbox_prefix) {
+            self.inbox = match inbox::subscribe(prefix, connection, seat).await {
+                Err(end) if end.broken => {
+                    warn!(
+                        reason = end.why,
+                        "cannot detect whether messages have a subscriber"
+                    );
+                    None
+                }
+                subscribed => Some(subscribed?),
+            };
+        }
         self.set_state(ConnectionState::Connected);
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopped = pin!(stop.cancelled());
+        let mut stopped = pin!(seat.stop.cancelled());
         // Set when the publisher takes no more messages, and finishes its own until `deadline`.
         let mut leaving: Option<End> = None;
         let mut deadline = pin!(sleep(Duration::ZERO));
@@ -116,24 +134,26 @@ impl Publisher {
         while let Some(event) = connection.next_event()? {
             match (event, &mut *stream) {
                 (Event::Message(reply), Some(stream)) => stream.on_reply(reply, outbox),
-                (Event::Message(_), None) => {}
+                (Event::Message(reply), None) => on_core_reply(reply, outbox),
                 (Event::Pong(pong), Some(stream)) => stream.on_pong(pong),
                 (Event::Pong(pong), None) => {
                     let read = outbox
                         .in_flight
-                        .partition_point(|message| message.token <= pong);
+                        .partition_point(|message| message.token >> POSITION_BITS <= pong);
                     let read = outbox.in_flight.drain(..read);
                     outbox.delivered.extend(read.map(|message| message.id));
                 }
                 (Event::Notice(notice), stream) => {
                     is_lame_duck |= seat.record(&notice).is_err();
                     match notice {
-                        Notice::MayNotPublish(subject) => {
-                            outbox.deny(&subject);
-                            if let Some(stream) = stream {
+                        Notice::MayNotPublish(subject) => match stream {
+                            Some(stream) => {
+                                outbox.deny(&subject);
                                 stream.on_denied(&subject);
                             }
-                        }
+                            // The permission may have ended at any message of the batch.
+                            None => while outbox.deny(&subject) {},
+                        },
                         Notice::MayNotSubscribe { .. } => return Err(End::NO_INBOX),
                         Notice::LameDuck | Notice::Other(_) => {}
                     }
@@ -150,7 +170,8 @@ impl Publisher {
         while connection.is_writable()
             && let Some(delivery) = outbox.unsent.pop_front()
         {
-            match outbox.write(connection, &delivery, None, ping) {
+            let token = (ping << POSITION_BITS) | outbox.in_flight.len() as u64;
+            match outbox.write(connection, &delivery, self.inbox.as_ref(), token) {
                 Some(message) if self.wants_receipt => outbox.in_flight.push_back(message),
                 Some(message) => outbox.delivered.push(message.id),
                 None => {}
@@ -162,16 +183,27 @@ impl Publisher {
     }
 }
 
+/// Returns a message that had no subscriber to the route. The replies of subscribers are ignored.
+fn on_core_reply(reply: MessageRef<'_>, outbox: &mut Outbox) {
+    let in_flight = &mut outbox.in_flight;
+    if inbox::has_no_responders(reply)
+        && let Some(token) = inbox::token(reply)
+        && let Ok(position) = in_flight.binary_search_by_key(&token, |message| message.token)
+        && let Some(message) = in_flight.remove(position)
+    {
+        let reason = format!(
+            "no responders for subject {}: it has no subscriber",
+            message.subject
+        );
+        outbox.turn_back(&message, Outcome::Dropped(DropCause::NoSubscriber), &reason);
+    }
+}
+
 impl Role for Publisher {
     type Connection = Connection;
 
-    async fn serve(
-        &mut self,
-        mut connection: Connection,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> End {
-        ended(self.run(&mut connection, seat, stop).await)
+    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> End {
+        ended(self.run(&mut connection, seat).await)
     }
 
     fn set_state(&self, state: ConnectionState) {

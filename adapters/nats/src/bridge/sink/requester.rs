@@ -10,7 +10,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::{ConnectionState, Delivery, DeliveryId, Outcome, Refusal, Reply, SinkHandle};
 
@@ -53,12 +52,7 @@ impl Requester {
         }
     }
 
-    async fn run(
-        &mut self,
-        wire: &mut Wire,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> Result<Infallible, End> {
+    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, End> {
         if !wire.facts.inbox {
             return Err(End::NO_INBOX);
         }
@@ -88,7 +82,7 @@ impl Requester {
             let until = leaving.as_ref().map(|(_, until)| *until);
             let room = MAX_PENDING.saturating_sub(requests.len());
             tokio::select! {
-                () = stop.cancelled(), if leaving.is_none() => {
+                () = seat.stop.cancelled(), if leaving.is_none() => {
                     leaving = Some((End::SHUTDOWN, Instant::now() + seat.drain));
                 }
                 heard = wire.watch.next() => match seat.judge(&line, heard) {
@@ -213,8 +207,8 @@ fn of_api_error(error: &ApiError) -> Outcome {
 impl Role for Requester {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        ended(self.run(&mut wire, seat, stop).await)
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+        ended(self.run(&mut wire, seat).await)
     }
 
     fn set_state(&self, state: ConnectionState) {

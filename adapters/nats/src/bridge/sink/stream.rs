@@ -7,18 +7,18 @@ use serde_json::Value;
 use tokio::time::Instant;
 use weida_bridge::{DropCause, Outcome, Refusal};
 
+use super::inbox;
 use super::outbox::{InFlight, Outbox, stored_size};
 use crate::client::{
     ApiError, Broker, Connection, End, Seat, Target, Unsent, api_prefix, code, read_ack,
     read_answer,
 };
-use crate::codec::{HeaderBlock, Headers, MessageRef, PublishRef, Subject, matches};
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::codec::{Headers, MessageRef, PublishRef, Subject, matches};
+use crate::metrics::BrokerMetrics;
 use crate::state::{PublishWindow, Room, Stall};
 
 /// The reply token of `STREAM.INFO` requests. Publishes count from 1.
 const INFO_TOKEN: u64 = 0;
-const NO_RESPONDERS: u16 = 503;
 
 /// The stream that a publisher writes to.
 #[derive(Debug, Clone)]
@@ -71,13 +71,7 @@ impl StreamSession {
         connection: &mut Connection,
         seat: &Seat,
     ) -> Result<Self, End> {
-        let inbox = format!("{}.{:016x}", options.inbox_prefix, rand::random::<u64>());
-        let (Ok(replies), Ok(inbox)) = (format!("{inbox}.*").parse(), inbox.parse()) else {
-            return Err(End::broken(Ended::Unfit, "nats.inbox_prefix is too long"));
-        };
-        connection.subscribe(replies, None);
-        let subscribed = seat.ping(connection, |_| {}).await;
-        subscribed.map_err(|end| if end.broken { End::NO_INBOX } else { end })?;
+        let inbox = inbox::subscribe(&options.inbox_prefix, connection, seat).await?;
         let mut session = Self {
             options: options.clone(),
             inbox,
@@ -152,13 +146,13 @@ impl StreamSession {
 
     /// Handles a message to the inbox.
     pub(super) fn on_reply(&mut self, reply: MessageRef<'_>, outbox: &mut Outbox) {
-        let token = reply.subject.rsplit(|byte| *byte == b'.').next();
-        let token = token.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-        let Some(token) = token else { return };
+        let Some(token) = inbox::token(reply) else {
+            return;
+        };
         if token == INFO_TOKEN {
             return self.on_info(reply.payload, outbox);
         }
-        let result = match has_no_responders(reply) {
+        let result = match inbox::has_no_responders(reply) {
             true => Err(ApiError::Unsent(Unsent::Nobody)),
             false => read_ack(reply.payload),
         };
@@ -273,11 +267,6 @@ impl StreamSession {
             }
         }
     }
-}
-
-fn has_no_responders(reply: MessageRef<'_>) -> bool {
-    let status = || HeaderBlock::parse(reply.headers).ok()?.status;
-    reply.payload.is_empty() && status().is_some_and(|status| status.code == NO_RESPONDERS)
 }
 
 /// Tells a refusal of this message from a stream that cannot take messages now.

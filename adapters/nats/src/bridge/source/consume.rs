@@ -12,7 +12,6 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
@@ -57,12 +56,11 @@ impl Consumer {
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
-        let digest = Sha256::digest(origin.consumer.as_bytes());
         Self {
             origin: origin.clone(),
             domain,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
-            id_salt: u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default()),
+            id_salt: 0,
             converter,
             source,
             acks: Vec::new(),
@@ -73,6 +71,11 @@ impl Consumer {
             exhausted: Exhausted::default(),
             suspicion: Suspicion::default(),
         }
+    }
+
+    fn set_name(&mut self, name: &str) {
+        let digest = Sha256::digest(name.as_bytes());
+        self.id_salt = u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
     }
 
     /// Records a delivery. Returns its address, and whether the message is new to this source.
@@ -141,6 +144,18 @@ impl Consumer {
         })
     }
 
+    /// Moves waiting messages to the spool once one of them has used more than half of its
+    /// `max_deliver`, because each restart of the gateway costs another delivery.
+    fn park_if_nearly_exhausted(&mut self, bound: &Bound) {
+        let is_at_risk = |max: u64| {
+            self.pending
+                .held()
+                .any(|message| message.delivered > max / 2)
+        };
+        let parks = bound.max_deliver.is_some_and(is_at_risk);
+        self.source.set_parking(parks);
+    }
+
     fn recall(&mut self) {
         if !std::mem::replace(&mut self.recalled, true) {
             self.source.recall();
@@ -151,9 +166,9 @@ impl Consumer {
 impl Role for Consumer {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
         let end = match Session::open(self, &mut wire, seat).await {
-            Ok(session) => crate::bridge::ended(session.run(stop).await),
+            Ok(session) => crate::bridge::ended(session.run().await),
             Err(end) => end,
         };
         if end.ended == Ended::Lost {

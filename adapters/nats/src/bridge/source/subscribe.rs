@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
     Ack, AckTag, Claim, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle,
@@ -70,16 +69,11 @@ impl Subscriber {
         }
     }
 
-    /// Serves the subscription until `stop`.
-    async fn run(
-        &mut self,
-        connection: &mut Connection,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> Result<(), End> {
+    /// Serves the subscription until shutdown.
+    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
         self.subscribe(connection, seat).await?;
         self.set_state(ConnectionState::Connected);
-        let mut stopped = pin!(stop.cancelled());
+        let mut stopped = pin!(seat.stop.cancelled());
         let mut handover = pin!(sleep(HANDOVER));
         loop {
             let now = Instant::now();
@@ -287,13 +281,8 @@ fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
 impl Role for Subscriber {
     type Connection = Connection;
 
-    async fn serve(
-        &mut self,
-        mut connection: Connection,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> End {
-        if let Err(end) = self.run(&mut connection, seat, stop).await {
+    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> End {
+        if let Err(end) = self.run(&mut connection, seat).await {
             if end.ended == Ended::LameDuck {
                 self.previous = Some((connection, Arc::clone(&seat.metrics)));
                 self.read_previous(Ok(()));

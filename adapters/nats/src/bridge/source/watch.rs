@@ -7,7 +7,6 @@ use std::convert::Infallible;
 
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_bridge::{Ack, ConnectionState, SourceHandle};
 
@@ -57,12 +56,7 @@ impl Watch {
         }
     }
 
-    async fn run(
-        &mut self,
-        wire: &mut Wire,
-        seat: &Seat,
-        stop: &CancellationToken,
-    ) -> Result<Infallible, End> {
+    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, End> {
         let line = wire.line.clone();
         let api = Api::new(line.clone(), self.domain.as_deref());
         if !wire.facts.inbox {
@@ -90,7 +84,7 @@ impl Watch {
             }
             let silent_at = pull.watchdog();
             tokio::select! {
-                () = stop.cancelled() => return Err(End::SHUTDOWN),
+                () = seat.stop.cancelled() => return Err(End::SHUTDOWN),
                 heard = wire.watch.next() => ask.hear(seat.judge(&line, heard)?)?,
                 () = self.source.acks(&mut self.acks) => self.acks.clear(),
                 message = reader.next() => {
@@ -171,8 +165,8 @@ async fn position(api: &Api, stream: &str, seen: Option<u64>) -> Option<u64> {
 impl Role for Watch {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat, stop: &CancellationToken) -> End {
-        ended(self.run(&mut wire, seat, stop).await)
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+        ended(self.run(&mut wire, seat).await)
     }
 
     async fn idle(&mut self) -> Infallible {

@@ -182,3 +182,27 @@ fn buckets_are_named_as_servers_allow() {
     assert_eq!(put("cfg-1_a"), None);
     says(put("cfg.1"), "a bucket name");
 }
+
+#[test]
+fn routes_that_share_a_consumer_need_the_same_filter() {
+    let reader = |id, filter| BrokerSource {
+        route: Route {
+            id: RouteId::new(id),
+            ..route(Pattern::Push, AtLeastOnce, Receipt)
+        },
+        broker: "n".into(),
+        from: Origin::Stream(StreamOrigin {
+            filters: vec![subject(filter)],
+            ..StreamOrigin::new("S", "c")
+        }),
+    };
+    let with = |filter| {
+        refusal(
+            broker(),
+            vec![reader("a", "x"), reader("b", filter)],
+            Vec::new(),
+        )
+    };
+    assert_eq!(with("x"), None);
+    says(with("y"), "different filter_subject");
+}

@@ -9,10 +9,11 @@ use serde_json::{Map, Value, json};
 use tracing::{info, warn};
 
 use super::api::{Api, ApiError, code};
-use crate::client::config::{Provision, Start, StreamOrigin};
+use super::default_consumer;
+use crate::client::config::{ConsumerName, Provision, Start, StreamOrigin};
 use crate::client::end::End;
 use crate::client::wire::Facts;
-use crate::codec::Subject;
+use crate::codec::{Subject, is_literal};
 use crate::metrics::Ended;
 use crate::state::ConsumerState;
 
@@ -61,12 +62,14 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         let why = "multiple filter subjects require NATS 2.10 or later";
         return Err(End::broken(Ended::Unfit, why).saying(&facts.version));
     }
-    let StreamOrigin {
-        stream, consumer, ..
-    } = origin;
     if !origin.stream_subjects.is_empty() {
         ensure_stream(api, origin).await?;
     }
+    let stream = &*origin.stream;
+    let consumer = &*match &origin.consumer {
+        ConsumerName::Configured(name) => name.to_string(),
+        ConsumerName::Default(default) => default_consumer::resolve(api, stream, default).await?,
+    };
     let wanted = wanted(origin);
     let found = api
         .ask(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))
@@ -75,12 +78,12 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         Ok(there) => (there, false),
         Err(error) if error.is(code::NO_CONSUMER) && origin.provision != Provision::Passive => {
             info!(stream, consumer, "creating consumer");
-            (create(api, origin, wanted.clone()).await?, true)
+            (create(api, origin, consumer, wanted.clone()).await?, true)
         }
         Err(error) => return Err(error.into()),
     };
-    let Some(difference) = difference(&wanted, config(&there), origin) else {
-        return bound(origin, config(&there));
+    let Some(mut difference) = difference(&wanted, config(&there), origin) else {
+        return bound(origin, consumer, config(&there));
     };
     if made {
         // Ours, seconds old, and wrong: whoever used it would get what nobody asked for.
@@ -88,11 +91,30 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         if let Err(error) = api.ask(&what, &json!({})).await {
             warn!(%error, stream, consumer, "failed to delete consumer that was created with the wrong configuration");
         }
-    } else if origin.provision == Provision::Update {
+    } else if origin.provision == Provision::Ensure {
+        let had_wildcard = filter_subjects(config(&there))
+            .iter()
+            .any(|filter| !is_literal(filter));
+        let has_wildcard = origin
+            .filters
+            .iter()
+            .any(|filter| !is_literal(filter.as_str()));
+        if has_wildcard && !had_wildcard && !facts.is_at_least(2, 10) {
+            // Version 2.9.10 accepts the update, and then delivers no more messages.
+            let why = "adding a wildcard to a consumer's filter requires NATS 2.10 or later";
+            return Err(End::broken(Ended::Unfit, why).saying(&difference));
+        }
         info!(stream, consumer, difference, "updating consumer");
-        let changed = put(api, origin, &changed(&there, &wanted, origin)).await?;
-        if self::difference(&wanted, config(&changed), origin).is_none() {
-            return bound(origin, config(&changed));
+        match put(api, stream, consumer, &changed(&there, &wanted, origin)).await {
+            Ok(updated) if self::difference(&wanted, config(&updated), origin).is_none() => {
+                return bound(origin, consumer, config(&updated));
+            }
+            Ok(_) => {}
+            // 503 is a cluster without a leader.
+            Err(error @ ApiError::Refused { status, .. }) if status != 503 => {
+                difference = format!("{difference}; the update failed: {error}");
+            }
+            Err(error) => return Err(error.into()),
         }
     }
     let why = "the consumer's configuration does not match the route";
@@ -103,11 +125,28 @@ fn config(info: &Value) -> &Value {
     info.get("config").unwrap_or(&Value::Null)
 }
 
+/// Returns the filter subjects of a consumer's configuration, sorted.
+pub(super) fn filter_subjects(config: &Value) -> Vec<&str> {
+    let many = config["filter_subjects"].as_array().into_iter().flatten();
+    let all = many
+        .chain([&config["filter_subject"]])
+        .filter_map(Value::as_str);
+    let mut all: Vec<&str> = all.filter(|filter| !filter.is_empty()).collect();
+    all.sort_unstable();
+    all
+}
+
 /// Every key that the route asks for. Where it begins is only said to a new one.
 fn wanted(origin: &StreamOrigin) -> Map<String, Value> {
     let mut wanted = Map::new();
     let mut want = |key: &str, value: Value| wanted.insert(key.to_owned(), value);
     want("ack_policy", json!("explicit"));
+    if let ConsumerName::Default(default) = &origin.consumer {
+        want(
+            "description",
+            json!(default_consumer::description(&default.reader)),
+        );
+    }
     let subjects: Vec<&str> = origin.filters.iter().map(Subject::as_str).collect();
     match subjects[..] {
         [] => None,
@@ -136,25 +175,28 @@ fn nanos(time: Duration) -> Value {
 async fn create(
     api: &Api,
     origin: &StreamOrigin,
+    name: &str,
     mut config: Map<String, Value>,
-) -> Result<Value, End> {
+) -> Result<Value, ApiError> {
     let start = match origin.start {
         Start::First => "all",
         Start::New => "new",
     };
-    config.insert("durable_name".to_owned(), json!(origin.consumer));
+    config.insert("durable_name".to_owned(), json!(name));
     config.insert("deliver_policy".to_owned(), json!(start));
     config.insert("max_ack_pending".to_owned(), json!(room(origin)));
-    put(api, origin, &config).await
+    put(api, &origin.stream, name, &config).await
 }
 
-async fn put(api: &Api, origin: &StreamOrigin, config: &Map<String, Value>) -> Result<Value, End> {
-    let StreamOrigin {
-        stream, consumer, ..
-    } = origin;
+async fn put(
+    api: &Api,
+    stream: &str,
+    consumer: &str,
+    config: &Map<String, Value>,
+) -> Result<Value, ApiError> {
     let request = json!({ "stream_name": stream, "config": config });
     let what = format!("CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
-    Ok(api.ask(&what, &request).await?)
+    api.ask(&what, &request).await
 }
 
 /// A consumer as it is, with what the route names put over it: the server takes a change as the whole configuration.
@@ -234,16 +276,9 @@ fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -
     if has.get("deliver_subject").is_some_and(|it| it != "") {
         return Some("it is a push consumer, but the route needs a pull consumer".to_owned());
     }
-    let filters = |config: &dyn Fn(&str) -> Option<Value>| -> Vec<String> {
-        let many = config("filter_subjects").and_then(|it| serde_json::from_value(it).ok());
-        let one = config("filter_subject").and_then(|it| it.as_str().map(str::to_owned));
-        let mut all: Vec<String> = many.unwrap_or_default();
-        all.extend(one.filter(|it| !it.is_empty()));
-        all.sort_unstable();
-        all
-    };
-    let has_filters = filters(&|key| has.get(key).cloned());
-    let wants_filters = filters(&|key| wanted.get(key).cloned());
+    let has_filters = filter_subjects(has);
+    let mut wants_filters: Vec<&str> = origin.filters.iter().map(Subject::as_str).collect();
+    wants_filters.sort_unstable();
     if has_filters != wants_filters {
         return Some(format!(
             "filter subjects are {has_filters:?}, expected {wants_filters:?}"
@@ -267,7 +302,7 @@ fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -
     })
 }
 
-fn bound(origin: &StreamOrigin, has: &Value) -> Result<Bound, End> {
+fn bound(origin: &StreamOrigin, name: &str, has: &Value) -> Result<Bound, End> {
     let backoff = has.get("backoff").and_then(Value::as_array);
     let waits = backoff.into_iter().flatten().chain(has.get("ack_wait"));
     let waits = waits.filter_map(Value::as_u64).filter(|wait| *wait > 0);
@@ -281,7 +316,7 @@ fn bound(origin: &StreamOrigin, has: &Value) -> Result<Bound, End> {
     let max_deliver = has.get("max_deliver").and_then(Value::as_u64);
     Ok(Bound {
         stream: origin.stream.clone(),
-        name: origin.consumer.clone(),
+        name: name.into(),
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|times| *times > 0),
@@ -415,12 +450,12 @@ mod tests {
                 .contains("max_deliver")
         );
         assert_eq!(
-            bound(&times, &has).unwrap().ack_wait,
+            bound(&times, "weida", &has).unwrap().ack_wait,
             Duration::from_secs(30)
         );
         let waits = json!({ "ack_wait": 5_000_000_000u64, "backoff": [5_000_000_000u64, 2_000_000_000u64] });
         assert_eq!(
-            bound(&times, &waits).unwrap().ack_wait,
+            bound(&times, "weida", &waits).unwrap().ack_wait,
             Duration::from_secs(2)
         );
     }

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `api` | a request to JetStream, and the error it answers with |
 //! | `consumer` | a durable consumer: found or made, and compared with what was asked for |
+//! | `default_consumer` | finds the consumer of a route that does not name one |
 //! | `values` | the last message of a subject, which is the value of a key |
 
 mod api;
 mod consumer;
+mod default_consumer;
 mod values;
 
 pub(crate) use api::{Api, ApiError, api_prefix, code, read_ack, read_answer};

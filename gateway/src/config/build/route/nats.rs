@@ -7,8 +7,8 @@ use weida_nats::codec::{QueueGroup, Subject, is_filter};
 use super::super::super::report::Report;
 use super::super::super::units::parse_duration;
 use super::super::super::valid::{
-    AckMode, Answers, NatsBroker, NatsEnd, NatsPlace, Origin, Provision, Start, StreamOrigin,
-    StreamTarget, SubjectOrigin, Target,
+    AckMode, Answers, ConsumerName, DefaultConsumer, NatsBroker, NatsEnd, NatsPlace, Origin,
+    Provision, Start, StreamOrigin, StreamTarget, SubjectOrigin, Target,
 };
 use super::super::view::{Text, View};
 use super::super::{broker, useless};
@@ -133,7 +133,7 @@ fn origin(view: &View<'_>, report: &mut Report) -> Option<Origin> {
                 [] => "this end doesn't say what is read at the NATS server",
                 _ => "a NATS source is `subject`, `stream` or `bucket`, not several of them",
             };
-            let help = "`subject = \"plant.>\"`, `stream = \"ORDERS\"` with `consumer`, or `bucket = \"cfg\"`";
+            let help = "`subject = \"plant.>\"`, `stream = \"ORDERS\"` or `bucket = \"cfg\"`";
             report.error("E031", view.at, &view.path, message, help);
             None
         }
@@ -142,8 +142,18 @@ fn origin(view: &View<'_>, report: &mut Report) -> Option<Origin> {
 
 fn stream(view: &View<'_>, report: &mut Report) -> Option<StreamOrigin> {
     let name = view.text("stream")?;
-    let what = "the durable consumer of that stream: `consumer = \"weida\"`";
-    let consumer = view.need("consumer", what, report)?;
+    let provision = match view.text("provision").map(|word| word.text) {
+        Some("passive") => Provision::Passive,
+        None if view.has("consumer") => Provision::Passive,
+        _ => Provision::Ensure,
+    };
+    let consumer = match provision {
+        Provision::Passive => {
+            let what = "the existing consumer that `provision = \"passive\"` reads";
+            Some(view.need("consumer", what, report)?)
+        }
+        Provision::Ensure => view.text("consumer"),
+    };
     let mut subjects = |key| -> Vec<Subject> {
         let texts = view.texts(key).into_iter();
         texts
@@ -151,14 +161,15 @@ fn stream(view: &View<'_>, report: &mut Report) -> Option<StreamOrigin> {
             .collect()
     };
     let (filters, stream_subjects) = (subjects("filter_subject"), subjects("stream_subjects"));
-    let usual = StreamOrigin::new(name.text, consumer.text);
+    let usual = StreamOrigin::new(name.text, "");
     Some(StreamOrigin {
         filters,
         stream_subjects,
-        provision: match view.text("provision").map(|it| it.text) {
-            Some("ensure") => Provision::Ensure,
-            Some("update") => Provision::Update,
-            _ => Provision::Passive,
+        provision,
+        consumer: match consumer {
+            Some(name) => ConsumerName::Configured(name.text.into()),
+            // `crate::nats` fills it in, because it depends on the gateway's key.
+            None => ConsumerName::Default(DefaultConsumer::default()),
         },
         start: match view.text("start").map(|it| it.text) {
             Some("new") => Start::New,

@@ -4,18 +4,20 @@
 //! use up deliveries. The server announces each exhausted message once, to whoever is subscribed.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use serde_json::{Value as Json, json};
-use tracing::warn;
+use tracing::{error, warn};
 
 use crate::client::{
     Api, ApiError, Bound, Incoming, Line, Reader, Unreadable, Unsent, consumer_state, message,
     message_from,
 };
 use crate::codec::{QueueGroup, Subject, matches};
+use crate::state::ConsumerState;
 
 /// The most messages that a scan finds.
-const MAX_SCANNED: usize = 512;
+const MAX_SCANNED: usize = 4096;
 /// The most sequences that are remembered.
 const MAX_SEQUENCES: usize = 65_536;
 const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
@@ -24,6 +26,8 @@ const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
 #[derive(Debug, Default)]
 pub(super) struct Exhausted {
     sequences: BTreeSet<u64>,
+    /// The consumer before this process first pulled from it.
+    at_start: Option<ConsumerState>,
     /// The stream was scanned for messages that were exhausted before this process started.
     is_scanned: bool,
     /// The last scan was inconclusive, or the last fetch failed. Cleared periodically.
@@ -38,6 +42,19 @@ impl Exhausted {
 
     pub(super) const fn is_scan_due(&self) -> bool {
         !self.is_scanned && !self.is_scan_paused
+    }
+
+    pub(super) fn on_start(&mut self, state: &ConsumerState) {
+        self.at_start.get_or_insert(*state);
+    }
+
+    /// Prepares a scan, given the number of redelivered messages that the source holds.
+    pub(super) fn scan(&self, redelivered: usize) -> Scan {
+        let at_start = self.at_start.unwrap_or_default();
+        Scan {
+            unacknowledged: at_start.ack_floor + 1..=at_start.last_stream_seq,
+            known: (redelivered + self.sequences.len()) as u64,
+        }
     }
 
     pub(super) fn on_scan(&mut self, found: Result<Option<Vec<u64>>, ApiError>) {
@@ -100,45 +117,68 @@ pub(in crate::bridge) fn is_advisory(subject: &str) -> bool {
     subject.starts_with(ADVISORIES)
 }
 
-/// Finds messages whose advisory was missed. Returns `None` if that cannot be decided yet.
-///
-/// This works only for a work queue, which keeps exactly the unacknowledged messages. In other
-/// streams an exhausted message looks like the acknowledged ones around it.
-pub(super) async fn scan(
-    api: &Api,
-    bound: &Bound,
-    filters: &[Subject],
-) -> Result<Option<Vec<u64>>, ApiError> {
-    let stream = &bound.stream;
-    let info = api
-        .ask(&format!("STREAM.INFO.{stream}"), &json!({}))
-        .await?;
-    let mut found = Vec::new();
-    if info["config"]["retention"] != "workqueue" {
-        return Ok(Some(found));
-    }
-    let state = consumer_state(api, bound).await?;
-    // A pending message cannot be told from an exhausted one.
-    if state.ack_pending > 0 {
-        return Ok(None);
-    }
-    let all = Some(">").filter(|_| filters.is_empty());
-    for filter in filters.iter().map(Subject::as_str).chain(all) {
-        let mut next = 1;
-        while next <= state.last_stream_seq
-            && found.len() < MAX_SCANNED
-            && let Some(message) = message_from(api, stream, next, filter).await?
-            && message.revision <= state.last_stream_seq
-        {
-            found.push(message.revision);
-            next = message.revision + 1;
+/// A search for exhausted messages whose advisory was missed.
+pub(super) struct Scan {
+    /// The sequences between the consumer's ack floor and its position when this process started.
+    unacknowledged: RangeInclusive<u64>,
+    /// The number of redelivered or exhausted messages that the source knows of.
+    known: u64,
+}
+
+impl Scan {
+    /// Returns the messages that may be exhausted, or `None` if that cannot be decided yet.
+    ///
+    /// A work queue keeps exactly the unacknowledged messages. For other streams the server reports
+    /// only how many there are, as redelivered messages, so all above the ack floor are resent.
+    pub(super) async fn run(
+        self,
+        api: &Api,
+        bound: &Bound,
+        filters: &[Subject],
+    ) -> Result<Option<Vec<u64>>, ApiError> {
+        let Bound { stream, name, .. } = bound;
+        let info = api
+            .ask(&format!("STREAM.INFO.{stream}"), &json!({}))
+            .await?;
+        let state = consumer_state(api, bound).await?;
+        let missed = state.redelivered.saturating_sub(self.known);
+        let is_work_queue = info["config"]["retention"] == "workqueue";
+        let range = match is_work_queue {
+            // A pending message cannot be told from an exhausted one.
+            true if state.ack_pending > 0 => return Ok(None),
+            true => 1..=state.last_stream_seq,
+            false if missed == 0 => return Ok(Some(Vec::new())),
+            false => self.unacknowledged,
+        };
+        let mut found = Vec::new();
+        let all = Some(">").filter(|_| filters.is_empty());
+        for filter in filters.iter().map(Subject::as_str).chain(all) {
+            let mut next = *range.start();
+            while range.contains(&next)
+                && found.len() < MAX_SCANNED
+                && let Some(message) = message_from(api, stream, next, filter).await?
+                && range.contains(&message.revision)
+            {
+                found.push(message.revision);
+                next = message.revision + 1;
+            }
         }
+        if !found.is_empty() {
+            let messages = found.len();
+            warn!(%stream, messages, "found messages that reached max_deliver while the route was disconnected");
+        }
+        let lost = missed.saturating_sub(found.len() as u64);
+        if lost > 0 && !is_work_queue {
+            error!(
+                %stream,
+                consumer = %name,
+                messages = lost,
+                "messages reached max_deliver unacknowledged and cannot be identified; they remain \
+                 in the stream. Set max_deliver to -1"
+            );
+        }
+        Ok(Some(found))
     }
-    if !found.is_empty() {
-        let messages = found.len();
-        warn!(%stream, messages, "found messages that reached max_deliver while the route was disconnected");
-    }
-    Ok(Some(found))
 }
 
 /// Reads a message from the stream as if it had been delivered. Returns `None` if it is gone.

@@ -13,7 +13,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::ConnectionState;
 
@@ -102,6 +101,7 @@ impl<'a> Session<'a> {
         let bound = seat
             .attend(wire, bind(&api, &facts, &consumer.origin))
             .await??;
+        consumer.set_name(&bound.name);
         let ack_inbox = line.new_inbox();
         let confirmations = line.subscribe(&format!("{ack_inbox}.*"), None).await;
         let confirmations = confirmations.map_err(|_gone| End::LOST)?;
@@ -131,11 +131,11 @@ impl<'a> Session<'a> {
         })
     }
 
-    pub(super) async fn run(mut self, stop: &CancellationToken) -> Result<Infallible, End> {
+    pub(super) async fn run(mut self) -> Result<Infallible, End> {
         let mut phase = Phase::Idle { since: None };
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopped = pin!(stop.cancelled());
+        let mut stopped = pin!(self.seat.stop.cancelled());
         loop {
             let now = Instant::now();
             self.send_acks(now).await?;
@@ -176,6 +176,7 @@ impl<'a> Session<'a> {
     /// Recalls the route's messages when it is suspended, or when the time to drain is over.
     fn follow_route(&mut self, now: Instant) {
         let consumer = &mut *self.consumer;
+        consumer.park_if_nearly_exhausted(&self.bound);
         let is_suspended = consumer.source.is_suspended();
         // Other clients may take the messages now.
         self.may_take_over &= !is_suspended;
@@ -314,6 +315,7 @@ impl<'a> Session<'a> {
             0 => self.bound.ack_wait,
             _ => self.bound.longest_wait,
         };
+        self.consumer.exhausted.on_start(&state);
         let recovery = Recovery::start(&state, held, ack_wait, Instant::now());
         let may_take_over = std::mem::take(&mut self.may_take_over);
         if recovery.is_some() && may_take_over && state.waiting_pulls == 0 {
@@ -361,7 +363,6 @@ impl<'a> Session<'a> {
         if self.consumer.source.is_suspended() {
             limit = 0;
         }
-        self.fetch_exhausted(limit).await?;
         if let Some(recovery) = &mut pulling.recovery
             && recovery.check_at <= Instant::now()
         {
@@ -379,6 +380,10 @@ impl<'a> Session<'a> {
                     .source
                     .set_state(ConnectionState::Reconnecting(reason.into()));
             }
+        }
+        if pulling.recovery.is_none() {
+            // They go before the messages that were received during a recovery.
+            self.fetch_exhausted(limit.saturating_mul(2)).await?;
         }
         let now = Instant::now();
         match &pulling.recovery {
@@ -404,9 +409,10 @@ impl<'a> Session<'a> {
         let (api, bound) = (self.api.clone(), self.bound.clone());
         let filters = self.consumer.origin.filters.clone();
         if self.consumer.exhausted.is_scan_due() {
-            let found = self
-                .request(exhausted::scan(&api, &bound, &filters))
-                .await?;
+            let held = self.consumer.pending.held();
+            let redelivered = held.filter(|message| message.delivered > 1).count();
+            let scan = self.consumer.exhausted.scan(redelivered);
+            let found = self.request(scan.run(&api, &bound, &filters)).await?;
             self.consumer.exhausted.on_scan(found);
         }
         while self.consumer.pending.room(limit) > 0

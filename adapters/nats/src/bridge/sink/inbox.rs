@@ -1,0 +1,35 @@
+//! The inbox at which a publisher receives replies, each as `INBOX.TOKEN`.
+
+use crate::client::{Connection, End, Seat};
+use crate::codec::{HeaderBlock, MessageRef, Subject};
+use crate::metrics::Ended;
+
+const NO_RESPONDERS: u16 = 503;
+
+/// Subscribes to a new inbox below `prefix`, and returns it.
+pub(super) async fn subscribe(
+    prefix: &Subject,
+    connection: &mut Connection,
+    seat: &Seat,
+) -> Result<Subject, End> {
+    let inbox = format!("{prefix}.{:016x}", rand::random::<u64>());
+    let (Ok(replies), Ok(inbox)) = (format!("{inbox}.*").parse(), inbox.parse()) else {
+        return Err(End::broken(Ended::Unfit, "nats.inbox_prefix is too long"));
+    };
+    connection.subscribe(replies, None);
+    let subscribed = seat.ping(connection, |_| {}).await;
+    subscribed.map_err(|end| if end.broken { End::NO_INBOX } else { end })?;
+    Ok(inbox)
+}
+
+/// Returns the token of the publish that a reply belongs to.
+pub(super) fn token(reply: MessageRef<'_>) -> Option<u64> {
+    let digits = reply.subject.rsplit(|byte| *byte == b'.').next()?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// Returns whether the server reports that no subscription matched the publish.
+pub(super) fn has_no_responders(reply: MessageRef<'_>) -> bool {
+    let status = || HeaderBlock::parse(reply.headers).ok()?.status;
+    reply.payload.is_empty() && status().is_some_and(|status| status.code == NO_RESPONDERS)
+}

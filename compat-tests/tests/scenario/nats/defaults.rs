@@ -1,0 +1,283 @@
+//! The delivery guarantees of routes with NATS and ZeroMQ ends that set only `from` and `to`.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::time::timeout;
+use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some};
+use weida_zmq::{Context, SubSocket};
+
+use super::Other;
+use crate::world::{Gateway, PATIENCE, admin_port, ended, http_get};
+
+/// A route's name, `from` and `to`.
+type Route<'a> = (&'a str, &'a str, &'a str);
+
+const FROM_STREAM: &str = "broker = 'n', stream = 'IN'";
+const TO_STREAM: &str = "broker = 'n', subject = 'out.{topic}', expect_stream = 'OUT'";
+const TO_SUBJECT: &str = "broker = 'n', subject = 'core.{topic}'";
+const TO_BUCKET: &str = "broker = 'n', bucket = 'out'";
+
+/// A server with the stream `IN`, and the data folder of one gateway.
+struct Site {
+    server: NatsServer,
+    client: Other,
+    folder: TempDir,
+}
+
+impl Site {
+    async fn new() -> Self {
+        let server = NatsServer::start(NatsVersion::Current).await;
+        let client = Other::at(&server).await;
+        client.stream("IN", &["in.>"]).await;
+        let folder = tempfile::tempdir().unwrap();
+        Self {
+            server,
+            client,
+            folder,
+        }
+    }
+
+    fn config(&self, routes: &[Route<'_>]) -> String {
+        let (url, admin) = (self.server.url(), admin_port());
+        let mut config = format!(
+            "broker = [{{ name = 'n', protocol = 'nats', url = '{url}' }}]
+             listen = [{{ name = 'pub', protocol = 'zmq', pattern = 'pub', bind = 'tcp://127.0.0.1:*', auth = ['anonymous'] }}]
+             grant = [{{ who = ['anonymous'], listen = 'pub', subscribe = [''] }}]
+             [gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\
+             [admin]\nbind = \"127.0.0.1:{admin}\"\n"
+        );
+        for (name, from, to) in routes {
+            config +=
+                &format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n");
+        }
+        config
+    }
+
+    async fn start(&self, routes: &[Route<'_>]) -> Gateway {
+        Gateway::run_in(self.folder.path().to_owned(), &self.config(routes)).await
+    }
+
+    async fn publish(&self, subject: &str, payloads: impl IntoIterator<Item = String>) {
+        for payload in payloads {
+            let stored = self.client.0.request(subject.to_owned(), payload.into());
+            stored.await.unwrap();
+        }
+    }
+
+    /// Waits until the consumers of `IN` satisfy `holds`.
+    async fn consumers(&self, holds: impl Fn(&[Value]) -> bool) {
+        let list = || self.client.ask("CONSUMER.LIST.IN", json!({}));
+        let check = || async { holds(list().await["consumers"].as_array()?).then_some(()) };
+        let held = eventually_some(check, PATIENCE).await;
+        assert!(held.is_some(), "{}", list().await);
+    }
+
+    async fn assert_numbers(&self, stream: &str, count: u64) {
+        self.client.keeps(stream, count).await;
+        let messages = self.client.all(stream, count).await;
+        let payloads: Vec<_> = messages
+            .into_iter()
+            .map(|message| message.payload)
+            .collect();
+        assert_eq!(payloads, numbers(0..count).collect::<Vec<_>>(), "{stream}");
+    }
+}
+
+fn numbers(range: std::ops::Range<u64>) -> impl Iterator<Item = String> {
+    range.map(|number| number.to_string())
+}
+
+fn is_settled(consumer: &Value) -> bool {
+    consumer["num_pending"] == 0 && consumer["num_ack_pending"] == 0
+}
+
+async fn stop(mut gateway: Gateway) {
+    gateway.process.signal(Signal::Term).unwrap();
+    ended(&mut gateway, PATIENCE * 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn default_consumer_keeps_its_position_when_routes_are_edited() {
+    let site = Site::new().await;
+    site.client.stream("A", &["a.>"]).await;
+    site.client.stream("B", &["b.>"]).await;
+    // Without `dedup = false`, the streams would hide a consumer that starts again.
+    let to_a = "broker = 'n', subject = 'a.x', expect_stream = 'A', dedup = false";
+    let to_b = "broker = 'n', subject = 'b.x', expect_stream = 'B', dedup = false";
+    let narrow = "broker = 'n', stream = 'IN', filter_subject = 'in.x'";
+    let edits: [&[Route<'_>]; 4] = [
+        &[("one", narrow, to_a), ("two", narrow, to_b)],
+        &[("two", narrow, to_b)],
+        &[("b", narrow, to_b), ("a", narrow, to_a)],
+        &[("wide", FROM_STREAM, to_a), ("b", FROM_STREAM, to_b)],
+    ];
+    for (routes, round) in edits.into_iter().zip(0..) {
+        site.publish("in.x", numbers(round * 10..round * 10 + 10))
+            .await;
+        let gateway = site.start(routes).await;
+        let settled = |all: &[Value]| all.iter().filter(|consumer| is_settled(consumer)).count();
+        site.consumers(|all| all.len() == 2 && settled(all) == routes.len())
+            .await;
+        stop(gateway).await;
+    }
+    site.assert_numbers("A", 40).await;
+    site.assert_numbers("B", 40).await;
+
+    // Another installation with the same routes gets consumers of its own.
+    let _other = Gateway::run(&site.config(edits[3])).await;
+    site.client.keeps("A", 80).await;
+    site.consumers(|all| all.len() == 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_during_an_outage_do_not_use_up_max_deliver() {
+    let site = Site::new().await;
+    let config = json!({
+        "durable_name": "ours", "ack_policy": "explicit", "max_deliver": 3,
+        "ack_wait": 2_000_000_000u64,
+    });
+    let request = json!({ "stream_name": "IN", "config": config });
+    site.client
+        .ask("CONSUMER.DURABLE.CREATE.IN.ours", request)
+        .await;
+    site.publish("in.x", numbers(0..20)).await;
+    let routes = [(
+        "r",
+        "broker = 'n', stream = 'IN', consumer = 'ours'",
+        TO_STREAM,
+    )];
+    let mut gateway = site.start(&routes).await;
+    site.consumers(|all| all[0]["num_ack_pending"] == 20).await;
+    gateway.process.kill().unwrap();
+    // The second delivery moves the messages to the spool.
+    let mut gateway = site.start(&routes).await;
+    site.consumers(|all| is_settled(&all[0])).await;
+    gateway.process.kill().unwrap();
+    site.client.stream("OUT", &["out.>"]).await;
+    let _gateway = site.start(&routes).await;
+    site.assert_numbers("OUT", 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_waits_for_a_destination_that_appears_later() {
+    const MESSAGES: u64 = 20;
+    let site = Site::new().await;
+    site.publish("in.x", numbers(0..MESSAGES)).await;
+    let routes = [
+        ("stream", FROM_STREAM, TO_STREAM),
+        ("bucket", FROM_STREAM, TO_BUCKET),
+        ("subject", FROM_STREAM, TO_SUBJECT),
+        ("socket", FROM_STREAM, "socket = 'pub'"),
+    ];
+    let gateway = site.start(&routes).await;
+    for (name, ..) in routes {
+        let retries =
+            format!("weida_gateway_route_retries_total{{route=\"{name}\",cause=\"refused\"}}");
+        gateway.metric_reaches(&retries, 1.0).await;
+    }
+    let is_held = |consumer: &Value| consumer["num_ack_pending"] == MESSAGES;
+    site.consumers(|all| all.len() == routes.len() && all.iter().any(is_held))
+        .await;
+
+    let mut subject = site.client.0.subscribe("core.>").await.unwrap();
+    let socket = subscribe(&gateway, "").await;
+    site.client.stream("OUT", &["out.>"]).await;
+    site.client.stream("KV_out", &["$KV.out.>"]).await;
+    for number in numbers(0..MESSAGES) {
+        let message = timeout(PATIENCE, subject.next()).await.unwrap().unwrap();
+        assert_eq!(message.payload, number);
+        let message = timeout(PATIENCE, socket.recv()).await.unwrap().unwrap();
+        assert_eq!(message.frames()[1], number);
+    }
+    site.assert_numbers("OUT", MESSAGES).await;
+    site.assert_numbers("KV_out", MESSAGES).await;
+    assert!(gateway.sum("route_dead_lettered_total").await < 0.5);
+}
+
+async fn subscribe(gateway: &Gateway, prefix: &'static str) -> SubSocket {
+    let socket = SubSocket::new(&Context::new()).unwrap();
+    socket.subscribe(prefix).unwrap();
+    let address = gateway.address("pub").await;
+    socket.connect(&format!("tcp://{address}")).unwrap();
+    socket
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_topic_does_not_stall_the_others() {
+    let site = Site::new().await;
+    // More than a consumer's window.
+    site.publish("in.unwanted", numbers(0..300)).await;
+    site.publish("in.wanted", numbers(0..1)).await;
+    let mut subject = site.client.0.subscribe("core.in.wanted").await.unwrap();
+    let routes = [
+        ("subject", FROM_STREAM, TO_SUBJECT),
+        ("socket", FROM_STREAM, "socket = 'pub'"),
+    ];
+    let gateway = site.start(&routes).await;
+    let socket = subscribe(&gateway, "in.wanted").await;
+    let patience = PATIENCE + Duration::from_secs(20);
+    timeout(patience, socket.recv()).await.unwrap().unwrap();
+    timeout(patience, subject.next()).await.unwrap().unwrap();
+    assert!(gateway.sum("route_dropped_total").await < 0.5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itself() {
+    let site = Site::new().await;
+    site.client.stream("KV_in", &["$KV.in.>"]).await;
+    let sources = [
+        ("stream", FROM_STREAM, "in"),
+        ("subject", "broker = 'n', subject = 'core.>'", "core"),
+        ("bucket", "broker = 'n', bucket = 'in'", "$KV.in"),
+    ];
+    let destinations = sources.map(|(name, ..)| {
+        format!("broker = 'n', subject = '{name}.{{topic}}', expect_stream = '{name}'")
+    });
+    let mut routes = Vec::new();
+    for ((name, from, _), to) in sources.into_iter().zip(&destinations) {
+        let config =
+            json!({ "name": name, "subjects": [format!("{name}.>")], "max_msg_size": 2000 });
+        site.client
+            .ask(&format!("STREAM.CREATE.{name}"), config)
+            .await;
+        routes.push((name, from, to.as_str()));
+    }
+    let gateway = site.start(&routes).await;
+    let is_subscribed = || async {
+        let route = http_get(&gateway.admin, "/api/v1/routes/subject").await;
+        let route: Value = serde_json::from_str(&route).unwrap();
+        (route["state"] == "idle").then_some(())
+    };
+    assert!(eventually_some(is_subscribed, PATIENCE).await.is_some());
+    let long = "x".repeat(300);
+    let mut headers = async_nats::HeaderMap::new();
+    for number in 0..40 {
+        headers.insert(format!("h{number}"), number.to_string());
+    }
+    for (name, _, prefix) in sources {
+        for (key, payload) in [("a", "0"), ("large", &"x".repeat(3000)), (&long, "1")] {
+            let (subject, payload) = (format!("{prefix}.{key}"), payload.to_owned().into());
+            let published = site
+                .client
+                .0
+                .publish_with_headers(subject, headers.clone(), payload);
+            published.await.unwrap();
+        }
+        site.assert_numbers(name, 2).await;
+        let last = site.client.all(name, 2).await.remove(1);
+        assert!(last.subject.ends_with(&long), "{name}");
+        assert_eq!(last.headers.unwrap().get("h39").unwrap().as_str(), "39");
+        // Only a stream can keep a message until its dead letter is stored.
+        let counter = if name == "stream" {
+            "dead_lettered"
+        } else {
+            "dropped"
+        };
+        let series =
+            format!("weida_gateway_route_{counter}_total{{route=\"{name}\",cause=\"too_large\"}}");
+        gateway.metric_reaches(&series, 1.0).await;
+    }
+}
