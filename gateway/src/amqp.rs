@@ -255,7 +255,7 @@ fn source(route: &RouteConfig, end: &QueueEnd) -> QueueSource {
         topology: (*end.topology).clone(),
         prefetch: end.prefetch,
         stream_offset: end.stream_offset,
-        ..QueueSource::new(route.route.clone(), &end.broker, &end.queue)
+        ..QueueSource::new(route.source_route(), &end.broker, &end.queue)
     }
 }
 
@@ -308,10 +308,23 @@ fn served(config: &Config) -> amqp10::Config {
 fn inlet(route: &RouteConfig, end: &AddressEnd) -> IngressRoute {
     IngressRoute {
         credit: end.credit,
+        default_topic: default_topic(route, &end.address),
         text_body: end.text_body,
         drop_meta: route.transform.drop_meta.clone(),
         ..IngressRoute::new(route.route.clone(), &end.listen, &end.address)
     }
+}
+
+/// Returns the topic for AMQP 1.0 messages without a subject. A destination that would reject an
+/// empty topic gets the last segment of the address, which is usually the name of the queue.
+fn default_topic(route: &RouteConfig, address: &str) -> Box<str> {
+    let needs_topic = matches!(
+        route.to.foreign(),
+        Some(ForeignEnd::Mqtt(_) | ForeignEnd::Broker(_) | ForeignEnd::Nats(_))
+    );
+    let name = address.rsplit('/').next();
+    let name = name.filter(|_| needs_topic && route.route.topic.is_identity());
+    name.unwrap_or_default().into()
 }
 
 /// The files of a TLS listener, as the adapter reads them.

@@ -81,7 +81,7 @@ async fn amqp_a06_every_refusal_is_told_apart(rabbit: &Rabbit, client: &Client) 
     let first = push(&narrow, "a", "1").await;
     assert_eq!(first, Outcome::Accepted);
     let full = push(&narrow, "a", "2").await;
-    assert_eq!(full, Outcome::Unavailable);
+    assert_eq!(full, Outcome::Refused(Refusal::QueueFull));
     let after = push(&wide, "eu.old", "3").await;
     assert_eq!(after, Outcome::Accepted, "the other route is untouched");
     world.stop().await;

@@ -21,7 +21,7 @@ use weida_bridge::{
 use weida_testkit::{FreePort, Process, Ready, eventually};
 
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, envelope, route};
+use crate::world::{self, PATIENCE, World, envelope, route};
 
 /// Routes over AMQP 1.0, with weida in memory.
 struct Nodes {
@@ -189,6 +189,7 @@ async fn amqp_b01_amqp_b02_amqp_b04_with_rabbitmq_4() {
     amqp_7_questions_cross_the_broker_both_ways(&rabbit, &client).await;
     paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
     denied_routing_keys_do_not_hold_up_the_others(&rabbit, &client).await;
+    stream_continues_where_it_was_paused(&rabbit, &client).await;
     client.close().await;
     // It needs as long again to come back.
     if std::env::var_os("WEIDA_LONG").is_some() {
@@ -240,7 +241,7 @@ async fn amqp_b04_each_outcome_of_the_broker_is_told(rabbit: &Rabbit, client: &C
     let nobody = Outcome::Refused(Refusal::UnknownEndpoint);
     assert_eq!(of(settled).await, nobody);
     let settled = full.push(envelope("a", "3"));
-    assert_eq!(of(settled).await, Outcome::Unavailable);
+    assert_eq!(of(settled).await, Outcome::Refused(Refusal::QueueFull));
     let settled = missing.push(envelope("a", "4"));
     assert_eq!(of(settled).await, Outcome::Unavailable);
     nodes.stop().await;
@@ -274,6 +275,50 @@ async fn paused_single_active_consumer_hands_over_in_order(rabbit: &Rabbit, clie
         first.stop().await;
         second.stop().await;
     }
+}
+
+async fn stream_continues_where_it_was_paused(rabbit: &Rabbit, client: &Client) {
+    use lapin::types::{AMQPValue, FieldTable};
+    let mut arguments = FieldTable::default();
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("stream".into()),
+    );
+    let fabric = MemoryFabric::new();
+    let names = ["stream-091", "stream-10"];
+    let probes = names.map(|name| fabric.add_ingress(name, Outcome::Receipt));
+    for name in names {
+        client.queue_with(name, arguments.clone()).await;
+    }
+    let (url, sources) = (rabbit.url(), vec![world::source(names[0])]);
+    let world = World::start(world::broker(&url), fabric.clone(), sources, vec![]).await;
+    let sources = vec![source(names[1], "/queues/stream-10")];
+    let nodes = Nodes::start(guest(&url), fabric, sources, vec![]);
+    nodes.here(names[1]).await;
+    for ((name, probe), metrics) in names
+        .into_iter()
+        .zip(probes)
+        .zip([&world.metrics, &nodes.metrics])
+    {
+        let holds = |count| eventually(move || metrics.prefetch_used.get() == count, PATIENCE);
+        client.put_range(name, 0..10).await;
+        assert!(eventually(|| probe.seen() == 10, PATIENCE).await, "{name}");
+        assert!(holds(0).await, "{name}");
+        probe.stall();
+        client.put_range(name, 10..20).await;
+        assert!(holds(10).await, "{name}");
+        probe.pause(true);
+        assert!(holds(0).await, "{name}");
+        client.put_range(name, 20..30).await;
+        probe.resume();
+        probe.pause(false);
+        for number in 0..30 {
+            let envelope = timeout(PATIENCE, probe.next()).await.expect(name);
+            assert_eq!(envelope.payload, number.to_string(), "{name}");
+        }
+    }
+    world.stop().await;
+    nodes.stop().await;
 }
 
 async fn denied_routing_keys_do_not_hold_up_the_others(rabbit: &Rabbit, client: &Client) {

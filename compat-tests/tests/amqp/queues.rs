@@ -6,15 +6,17 @@ use std::time::Duration;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp091::{Declared, Queue, Topology};
+use weida_amqp::amqp091::{Binding, Bound, Declared, Exchange, Queue, Table, Topology};
 use weida_bridge::engine::{DeadLetterTarget, Rate, RouteSettings};
-use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Refusal, RouteId};
+use weida_bridge::{
+    ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Refusal, RouteId, SinkHandle,
+};
 use weida_testkit::{eventually, eventually_some};
 
 use crate::nodes::amqp_b01_rabbitmq_3_is_a_broker_too;
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::{ODD, Relay};
-use crate::world::{DRAIN, PATIENCE, World, broker, figure, sink, source};
+use crate::world::{DRAIN, PATIENCE, World, broker, envelope, figure, sink, source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queues() {
@@ -23,6 +25,9 @@ async fn queues() {
     amqp_a01_every_message_arrives_and_the_queue_is_empty(&rabbit, &client).await;
     rejected_and_expired_messages_reach_the_dead_letter_exchange(&rabbit, &client).await;
     pause_stays_within_the_delivery_limit_of_a_quorum_queue(&rabbit, &client).await;
+    amqp_a08_poison_message_is_dead_lettered_after_max_attempts(&rabbit, &client).await;
+    amqp_a16_order_holds_across_a_requeue(&rabbit, &client).await;
+    deleted_queue_is_declared_again(&rabbit, &client).await;
     amqp_a10_a_queue_that_goes_and_comes_back_is_read_again(&rabbit, &client).await;
     amqp_a11_a_mismatch_stops_the_route_with_both_values(&rabbit, &client).await;
     next_single_active_consumer_continues_in_order(&rabbit, &client).await;
@@ -119,6 +124,111 @@ async fn rejected_and_expired_messages_reach_the_dead_letter_exchange(
     assert!(eventually(|| probe.seen() == 1000, PATIENCE).await);
     world.stop().await;
     assert!(client.is_settled("a08").await);
+}
+
+/// Consumes the numbers `0..count` from `queue` into a retrying route, and returns its sink.
+async fn consume_numbers(
+    (rabbit, client): (&Rabbit, &Client),
+    queue: &str,
+    count: usize,
+    settings: RouteSettings,
+) -> (World, SinkHandle) {
+    client.queue(queue).await;
+    client.put_numbers(queue, count).await;
+    let fabric = MemoryFabric::new();
+    fabric.add_route(queue, settings);
+    fabric.keep_letters();
+    let sink = fabric.sink(&queue.into()).unwrap();
+    let world = World::start(broker(&rabbit.url()), fabric, vec![source(queue)], vec![]).await;
+    (world, sink)
+}
+
+/// Completes the next `count` deliveries with `outcome`, and returns their numbers.
+async fn complete(
+    sink: &mut SinkHandle,
+    count: usize,
+    outcome: fn(usize) -> Outcome,
+) -> Vec<usize> {
+    let (mut numbers, mut batch) = (Vec::new(), Vec::new());
+    while numbers.len() < count {
+        let received = sink.recv_many(&mut batch, count - numbers.len());
+        timeout(PATIENCE, received).await.unwrap();
+        for delivery in batch.drain(..) {
+            let payload = std::str::from_utf8(&delivery.envelope.payload).unwrap();
+            let number = payload.parse().unwrap();
+            sink.complete([(delivery.id, outcome(number))]);
+            numbers.push(number);
+        }
+    }
+    numbers
+}
+
+async fn amqp_a08_poison_message_is_dead_lettered_after_max_attempts(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
+    let settings = RouteSettings {
+        max_attempts: 3,
+        ..RouteSettings::default()
+    };
+    let (world, mut sink) = consume_numbers((rabbit, client), "poison", 1000, settings).await;
+    let outcome = |number| match number {
+        500 => Outcome::Indeterminate,
+        _ => Outcome::Accepted,
+    };
+    let mut numbers = complete(&mut sink, 999 + 3, outcome).await;
+    numbers.retain(|number| *number != 500);
+    assert!(numbers.into_iter().eq((0..500).chain(501..1000)));
+    assert!(eventually(|| world.fabric.route("poison").unfinished() == 0, PATIENCE).await);
+    let letters = world.fabric.buried().into_iter();
+    let letters = Vec::from_iter(letters.map(|(letter, cause)| (letter.payload, cause)));
+    assert_eq!(letters, [("500".into(), DropCause::AttemptsExhausted)]);
+    world.stop().await;
+    assert!(client.is_settled("poison").await);
+}
+
+async fn amqp_a16_order_holds_across_a_requeue(rabbit: &Rabbit, client: &Client) {
+    let half = figure(5000, 1000);
+    let settings = RouteSettings::default();
+    let (world, mut sink) = consume_numbers((rabbit, client), "ordered", 2 * half, settings).await;
+    let mut numbers = complete(&mut sink, half, |_| Outcome::Accepted).await;
+    let route = world.fabric.route("ordered");
+    assert!(eventually(|| route.unfinished() == 128, PATIENCE).await);
+    route.set_paused(true);
+    expect_ready(client, "ordered", half.try_into().unwrap()).await;
+    route.set_paused(false);
+    numbers.extend(complete(&mut sink, half, |_| Outcome::Accepted).await);
+    assert!(numbers.into_iter().eq(0..2 * half));
+    assert_eq!(world.fabric.counters("ordered").requeued, 128);
+    world.stop().await;
+}
+
+async fn deleted_queue_is_declared_again(rabbit: &Rabbit, client: &Client) {
+    let mut declaring = sink("bound");
+    declaring.topology = Topology::Declare(Declared {
+        exchanges: vec![Exchange::new("bound", "topic")],
+        queues: vec![Queue::new("bound")],
+        bindings: vec![Binding {
+            exchange: "bound".into(),
+            to: Bound::Queue("bound".into()),
+            routing_key: "a.#".into(),
+            arguments: Table::new(),
+        }],
+    });
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_egress("bound", 1);
+    let world = World::start(broker(&rabbit.url()), fabric, vec![], vec![declaring]).await;
+    client.delete("bound").await;
+    for (key, expected) in [
+        ("a.1", Outcome::Unavailable),
+        ("a.1", Outcome::Accepted),
+        ("b", Outcome::Dropped(DropCause::NoSubscriber)),
+    ] {
+        let outcome = timeout(PATIENCE, probe.push(envelope(key, "1"))).await;
+        assert_eq!(outcome.unwrap(), expected, "{key}");
+    }
+    world.stop().await;
+    assert_eq!(client.ready("bound").await, 1);
 }
 
 fn text(text: &str) -> AMQPValue {

@@ -8,7 +8,7 @@ use tracing::error;
 use weida_amqp::amqp10::client::{Connector, ConnectorConfig, NodeSink, NodeSource};
 use weida_bridge::{Fabric, GatewayId};
 
-use super::{sample, view};
+use super::{default_topic, sample, view};
 use crate::config::Config;
 use crate::config::valid::{DeadLetterTo, ForeignEnd, NODES, NodeEnd, RouteConfig};
 use crate::drain::drain_of_adapters;
@@ -95,9 +95,10 @@ fn source(route: &RouteConfig, end: &NodeEnd) -> NodeSource {
         credit: end.credit,
         settles_second: end.settles_second,
         stops_at_oversize: route.dead_letter.to == DeadLetterTo::Stop,
+        default_topic: default_topic(route, &end.address),
         text_body: end.text_body,
         drop_meta: route.transform.drop_meta.clone(),
-        ..NodeSource::new(route.route.clone(), &end.broker, &end.address)
+        ..NodeSource::new(route.source_route(), &end.broker, &end.address)
     }
 }
 

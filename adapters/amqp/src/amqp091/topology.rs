@@ -199,6 +199,32 @@ impl Topology {
         }
     }
 
+    /// Returns whether the declarations certainly give `routing_key` a queue at `exchange`.
+    pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> bool {
+        let Self::Declare(declared) = self else {
+            return false;
+        };
+        if exchange.is_empty() {
+            return !routing_key.is_empty() && self.queue(routing_key).is_some();
+        }
+        let found = declared
+            .exchanges
+            .iter()
+            .find(|declared| *declared.name == *exchange);
+        let kind = found.map(|exchange| &*exchange.kind);
+        let selects = |pattern: &str| match kind {
+            Some("fanout") => true,
+            Some("direct") => pattern == routing_key,
+            Some("topic") => matches_topic(pattern, routing_key),
+            Some(_) | None => false,
+        };
+        declared.bindings.iter().any(|binding| {
+            *binding.exchange == *exchange
+                && matches!(binding.to, Bound::Queue(_))
+                && selects(&binding.routing_key)
+        })
+    }
+
     /// Makes sure that the queue can be read, and says under which name.
     pub(crate) async fn prepare_queue(
         &self,
@@ -243,6 +269,24 @@ impl Topology {
     }
 }
 
+/// Matches the key of a topic binding. A `#` that is not the last word matches nothing here.
+fn matches_topic(pattern: &str, routing_key: &str) -> bool {
+    let mut words = routing_key.split('.').filter(|_| !routing_key.is_empty());
+    let mut patterns = pattern.split('.').peekable();
+    while let Some(pattern) = patterns.next() {
+        if pattern == "#" {
+            return patterns.peek().is_none();
+        }
+        if words
+            .next()
+            .is_none_or(|word| pattern != "*" && pattern != word)
+        {
+            return false;
+        }
+    }
+    words.next().is_none()
+}
+
 async fn within<T>(prepared: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     let done = tokio::time::timeout(ANSWER_WITHIN, prepared).await;
     done.unwrap_or(Err(Fault::Silent))
@@ -284,6 +328,21 @@ mod tests {
         ];
         assert_eq!(queue.arguments(), expected);
         assert_eq!(Queue::new("orders").arguments(), Table::new());
+    }
+
+    #[test]
+    fn topic_binding_matches_by_words() {
+        for (pattern, key, expected) in [
+            ("#", "", true),
+            ("a.#", "a", true),
+            ("a.*.#", "a.b.c.d", true),
+            ("a.*", "a", false),
+            ("a.*", "a.b.c", false),
+            ("a.b", "a.c", false),
+            ("#.b", "a.c", false),
+        ] {
+            assert_eq!(matches_topic(pattern, key), expected, "{pattern} {key}");
+        }
     }
 
     /// What a broker's confirmation certifies depends on the queue. [amqp 5.2]

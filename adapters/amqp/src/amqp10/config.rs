@@ -202,6 +202,8 @@ pub struct IngressRoute {
     pub address: Box<str>,
     /// Messages that a client may have unsettled on one link. Default 128.
     pub credit: u32,
+    /// The topic of a message without a subject. Default empty.
+    pub default_topic: Box<str>,
     /// A body that is one string or binary value is taken as it reads, not as it is encoded. Default false.
     pub text_body: bool,
     /// Application properties that stay behind.
@@ -217,6 +219,7 @@ impl IngressRoute {
             listener: listener.into(),
             address: address.into(),
             credit: 128,
+            default_topic: Box::default(),
             text_body: false,
             drop_meta: MetaNames::default(),
         }

@@ -32,6 +32,7 @@ pub(super) enum Origin {
 pub(super) struct Intake<'a> {
     pub(super) route: &'a Route,
     pub(super) address: &'a str,
+    pub(super) default_topic: &'a str,
     pub(super) text_body: bool,
     pub(super) drop_meta: &'a MetaNames,
     pub(super) session: &'a Arc<SessionRef>,
@@ -40,9 +41,17 @@ pub(super) struct Intake<'a> {
     pub(super) meta_left_out: &'a Counter,
 }
 
+/// What a source needs to remember of a message that it has pushed.
+pub(super) struct Pushed {
+    /// Where the reply goes, if it is a request.
+    pub(super) reply_to: Option<ReplyTo>,
+    /// The message's offset, if it is from a RabbitMQ stream.
+    #[cfg(feature = "amqp10")]
+    pub(super) stream_offset: Option<i64>,
+}
+
 impl Intake<'_> {
-    /// Pushes a delivery to the route, after `finish` has changed its envelope. Returns where the
-    /// reply goes if it is a request.
+    /// Pushes a delivery to the route, after `finish` has changed its envelope.
     pub(super) fn push(
         &self,
         source: &mut SourceHandle,
@@ -50,13 +59,21 @@ impl Intake<'_> {
         delivery: &Delivery,
         now: Instant,
         finish: impl FnOnce(&mut Envelope),
-    ) -> Option<ReplyTo> {
-        let mut envelope = Envelope::new(Topic::new(&AMQP, ""), Bytes::new(), now);
+    ) -> Pushed {
+        let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
         envelope.at_most_once = delivery.settled;
         envelope.redeliverable =
             self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
         envelope.session = Some(Arc::clone(self.session));
-        match self.convert(delivery, &mut envelope) {
+        let message = decode(delivery);
+        let converted = match &message {
+            Ok(message) => self.convert(message, &mut envelope),
+            Err(error) => {
+                envelope.payload = delivery.message.clone();
+                Err(error.clone())
+            }
+        };
+        let reply_to = match converted {
             Ok(reply_to) => {
                 finish(&mut envelope);
                 source.push(Some(tag), envelope);
@@ -68,29 +85,23 @@ impl Intake<'_> {
                 source.reject(Some(tag), envelope, cause, reason);
                 None
             }
+        };
+        Pushed {
+            reply_to,
+            #[cfg(feature = "amqp10")]
+            stream_offset: message.as_ref().ok().and_then(stream_offset),
         }
     }
 
     /// Fills `envelope`. After an error it holds as much of the message as could be read.
     fn convert(
         &self,
-        delivery: &Delivery,
+        message: &Message,
         envelope: &mut Envelope,
     ) -> Result<Option<ReplyTo>, (DropCause, String)> {
-        let decoded = match delivery.format {
-            0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
-            format => Err(format!("unsupported message format {format}")),
-        };
-        let message = decoded.map_err(|error| {
-            envelope.payload = delivery.message.clone();
-            (
-                DropCause::BadPayload,
-                format!("cannot decode the message: {error}"),
-            )
-        })?;
         let is_client = matches!(self.origin, Origin::Client);
         let subject = message.properties.subject.as_deref();
-        let subject = subject.or_else(|| routing_key(&message).filter(|_| !is_client));
+        let subject = subject.or_else(|| routing_key(message).filter(|_| !is_client));
         if let Some(subject) = subject {
             envelope.topic = Topic::new(&AMQP, subject);
         }
@@ -116,7 +127,7 @@ impl Intake<'_> {
             trusts_via: !is_client,
         };
         let left_out = crossing
-            .fill(&message, envelope)
+            .fill(message, envelope)
             .map_err(|error| (DropCause::MetaTooLarge, error.to_string()))?;
         self.reserved_meta_removed.add(left_out.reserved);
         self.meta_left_out.add(left_out.others);
@@ -141,6 +152,33 @@ impl Intake<'_> {
             return Err((DropCause::BadName, why));
         }
         Ok(reply_to)
+    }
+}
+
+fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
+    if let Some(bytes) = delivery.passed_over_bytes {
+        let why = format!("the message has {bytes} bytes, and its payload was not kept");
+        return Err((DropCause::TooLarge, why));
+    }
+    let decoded = match delivery.format {
+        0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
+        format => Err(format!("unsupported message format {format}")),
+    };
+    decoded.map_err(|error| {
+        let why = format!("cannot decode the message: {error}");
+        (DropCause::BadPayload, why)
+    })
+}
+
+#[cfg(feature = "amqp10")]
+fn stream_offset(message: &Message) -> Option<i64> {
+    match message
+        .message_annotations
+        .get(super::stream::STREAM_OFFSET)?
+    {
+        Value::Long(offset) => Some(*offset),
+        Value::Ulong(offset) => i64::try_from(*offset).ok(),
+        _ => None,
     }
 }
 

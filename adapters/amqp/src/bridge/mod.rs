@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `names` | the AMQP name space, header names of ours |
 //! | `text` | typed values as text and back |
+//! | `stream` | the position of a source in a RabbitMQ stream |
 //! | `intake` | 1.0 deliveries into their route |
 //! | `message` | sections of a 1.0 message to metadata and back |
 
@@ -26,6 +27,8 @@ mod message;
 mod node;
 #[cfg(feature = "amqp091")]
 mod queue;
+#[cfg(feature = "amqp091")]
+mod stream;
 
 #[cfg(feature = "amqp10-listen")]
 pub(crate) use clients::{

@@ -136,50 +136,29 @@ async fn br_10_a_full_route_stops_its_own_link_only() {
     world.stop().await;
 }
 
-/// Whoever wants to hear nothing may not send where nothing may be lost. [amqp 21 B-10]
+/// The sender has no copy, so the messages must outlive their link and connection.
 #[tokio::test]
-async fn amqp_b10_a_settling_sender_is_refused_on_a_lossless_address() {
-    let fabric = MemoryFabric::new();
-    fabric.add_ingress("in", Outcome::Receipt);
-    fabric.add_ingress(
-        "fan",
-        Outcome::Fanned {
-            copies: 1,
-            dropped: 0,
-        },
-    );
-    let routes = [("in", Pattern::Push), ("fan", Pattern::Publish)];
-    let world = World::start(fabric, config(&routes)).await;
-    let mut client = Client::connect(world.addr).await;
-    let settled = |handle, address| Attach {
-        snd_settle_mode: SenderSettleMode::Settled,
-        source: Some(Source::default()),
-        target: Some(Target::node(Some(address))),
-        ..Attach::new(address, handle, Role::Sender)
-    };
-    let refused = client.attach(settled(0, "in")).await.unwrap_err();
-    assert_eq!(&*refused, Condition::NotAllowed.as_str());
-    client.attach(settled(1, "fan")).await.unwrap();
-    world.stop().await;
-}
-
-/// Nobody else has what its sender settled: it arrives, although link and connection are gone before a route was asked. [amqp 5.3]
-#[tokio::test]
-async fn settled_messages_outlive_their_connection() {
-    let fabric = MemoryFabric::new();
-    let sent = Outcome::Fanned {
-        copies: 1,
-        dropped: 0,
-    };
-    let probe = fabric.add_ingress("fan", sent);
-    let world = World::start(fabric, config(&[("fan", Pattern::Publish)])).await;
-    let mut client = Client::connect(world.addr).await;
-    client.sender(0, "fan").await.unwrap();
-    let messages = vec![message("a", "1"); 50];
-    client.send_and_leave(0, &messages).await;
-    assert!(client.is_thrown_out().await);
-    assert!(eventually(|| probe.seen() == 50, PATIENCE).await);
-    world.stop().await;
+async fn amqp_b10_pre_settled_messages_are_delivered_on_any_route() {
+    for pattern in [Pattern::Push, Pattern::Publish] {
+        for mode in [SenderSettleMode::Settled, SenderSettleMode::Mixed] {
+            let fabric = MemoryFabric::new();
+            let probe = fabric.add_ingress("in", Outcome::Receipt);
+            let world = World::start(fabric, config(&[("in", pattern)])).await;
+            let mut client = Client::connect(world.addr).await;
+            let attach = Attach {
+                snd_settle_mode: mode,
+                source: Some(Source::default()),
+                target: Some(Target::node(Some("in"))),
+                ..Attach::new("in", 0, Role::Sender)
+            };
+            assert_eq!(client.attach(attach).await.unwrap().snd_settle_mode, mode);
+            client.send_and_leave(0, &vec![message("a", "1"); 50]).await;
+            assert!(client.is_thrown_out().await);
+            let has_all = eventually(|| probe.seen() == 50, PATIENCE).await;
+            assert!(has_all, "{pattern:?} {mode:?}");
+            world.stop().await;
+        }
+    }
 }
 
 /// A stop takes the credit back, gives back what still comes, and says goodbye when readers are done. [amqp 16]

@@ -124,7 +124,7 @@ impl Peer {
                 target: Some(attach.target.clone().unwrap_or_else(|| Target::node(None))),
                 max_message_bytes: 1 << 20,
                 credit: 10,
-                unsettled_only: false,
+                snd_settle_mode: attach.snd_settle_mode,
             },
         );
         self.flush().await;

@@ -269,9 +269,32 @@ async fn amqp_16_a_stop_finishes_what_was_begun() {
     );
 }
 
-/// Too large even for a dead letter: it is the broker's own, and the next one follows on the same link. [amqp 14: N21]
 #[tokio::test]
-async fn amqp_n21_a_message_beyond_measure_is_rejected_and_holds_up_nobody() {
+async fn message_without_a_subject_gets_the_default_topic() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let broker = Broker::start().await;
+    let config = NodeSource {
+        default_topic: "orders".into(),
+        ..source(Pattern::Push)
+    };
+    let world = World::start(fabric, &broker, vec![config], vec![]);
+    let mut peer = broker.accept().await;
+    let (link, _) = peer.attached().await;
+    for (subject, topic) in [(None, "orders"), (Some("eu.new"), "eu.new")] {
+        let mut sent = message("", "1");
+        sent.properties.subject = subject.map(Box::from);
+        peer.send(link, &sent).await;
+        let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
+        assert_eq!(arrived.topic.as_str(), topic);
+    }
+    drop(peer);
+    world.stop().await;
+}
+
+/// The dead letter has no payload, so the broker's own dead-lettering must apply as well.
+#[tokio::test]
+async fn amqp_n21_message_too_large_to_buffer_is_dead_lettered_and_rejected() {
     let fabric = MemoryFabric::new();
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
@@ -286,7 +309,9 @@ async fn amqp_n21_a_message_beyond_measure_is_rejected_and_holds_up_nobody() {
     assert_eq!(error.description.as_deref(), Some("too_large"));
     let id = peer.send(link, &message("a", "good")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
-    assert_eq!((probe.seen(), world.fabric.buried().len()), (1, 0));
+    let causes = world.fabric.buried().into_iter().map(|(_, cause)| cause);
+    assert_eq!(Vec::from_iter(causes), [DropCause::TooLarge]);
+    assert_eq!((probe.seen(), world.fabric.counters("in").received), (1, 2));
     drop(peer);
     world.stop().await;
 }

@@ -44,7 +44,7 @@ async fn amqp_b04_outcomes_of_the_broker_are_told_to_the_sender() {
         ),
         (
             rejected(Condition::ResourceLimitExceeded),
-            Outcome::Unavailable,
+            Outcome::Refused(Refusal::QueueFull),
         ),
         (rejected(Condition::NotFound), Outcome::Unavailable),
         (DeliveryState::Released, Outcome::Unavailable),
@@ -216,7 +216,13 @@ async fn denied_topic_is_dead_lettered_and_ends_only_one_session() {
     first.flush().await;
     let mut peer = broker.accept().await;
     peer.attached().await;
-    accept(&mut peer, "2").await;
+    let (link, delivery, _) = peer.delivered().await;
+    let early = timeout(Duration::from_millis(100), peer.delivered()).await;
+    assert!(
+        early.is_err(),
+        "another denial would duplicate a pipelined message"
+    );
+    peer.settle(link, &delivery, DeliveryState::Accepted).await;
     accept(&mut peer, "4").await;
     source.push(Some(4), envelope("secret", "5"));
     all_acknowledged(&mut source).await;

@@ -73,20 +73,54 @@ async fn paused_route_returns_its_messages_once_and_stops_consuming() {
     world.end(peer).await;
 }
 
+/// A `basic.cancel` would let the next single active consumer overtake the message at the sink.
 #[tokio::test]
-async fn slow_destination_keeps_its_message_while_the_others_are_requeued_in_order() {
+async fn paused_route_returns_nothing_before_a_slow_destination_has_finished() {
     let (mut world, mut sink) = World::with_source(|_| {}).await;
     let mut peer = world.peer().await;
     deliver(&world, &mut peer, 3).await;
     let taken = take(&mut sink, 1).await;
     world.fabric.route("r").set_paused(true);
+    let beyond_grace_period = Duration::from_secs(6);
+    assert!(timeout(beyond_grace_period, peer.until(ANY)).await.is_err());
+    sink.complete([(taken[0].id, Outcome::Indeterminate)]);
+    assert_eq!(peer.expect(ANY).await, CHANNEL_CLOSE);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn resumed_route_goes_on_while_the_destination_keeps_a_message() {
+    let (mut world, mut sink) = World::with_source(|_| {}).await;
+    let mut peer = world.peer().await;
+    deliver(&world, &mut peer, 3).await;
+    let taken = take(&mut sink, 1).await;
+    let route = world.fabric.route("r");
+    route.set_paused(true);
+    assert!(eventually(|| route.unfinished() == 1, PATIENCE).await);
+    route.set_paused(false);
     assert_eq!(peer.expect(ANY).await, CANCEL);
     assert_eq!(peer.settled().await, Settled::Requeue(2));
     assert_eq!(peer.settled().await, Settled::Requeue(3));
+    assert_eq!(peer.expect(ANY).await, CONSUME);
     accept(&sink, &taken);
     assert_eq!(peer.settled().await, Settled::Ack(1));
-    world.fabric.route("r").set_paused(false);
-    assert_eq!(peer.expect(ANY).await, CONSUME);
+    world.end(peer).await;
+}
+
+/// A message that was moved out of a stream can still have its offset as a header.
+#[tokio::test]
+async fn offset_is_forgotten_if_the_queue_is_no_stream() {
+    let (mut world, mut sink) = World::with_source(|_| {}).await;
+    let mut peer = world.peer().await;
+    let offset = b"\x0fx-stream-offsetl\0\0\0\0\0\0\0\x07";
+    peer.deliver(1, offset).await;
+    take(&mut sink, 1).await;
+    for (error, has_offset) in [("timeout", true), ("invalid arg 'x-stream-offset'", false)] {
+        peer.close_with(CHANNEL_CLOSE, 406, error).await;
+        let consume = timeout(PATIENCE, peer.until(&[CONSUME])).await.unwrap();
+        assert_eq!(consume.unwrap().1.ends_with(offset), has_offset, "{error}");
+        expect_silence(&mut peer).await;
+    }
     world.end(peer).await;
 }
 

@@ -82,21 +82,17 @@ async fn amqp_b12_a_message_in_frames_is_bounded_as_a_whole() {
     );
 }
 
-/// [amqp 21 B-10]
+/// RabbitMQ 3 does not subtract the transfers in transit from new credit.
 #[tokio::test]
-async fn amqp_b10_a_settled_message_where_outcomes_matter_ends_the_link() {
+async fn broker_may_overdraw_its_credit_by_one_window() {
     let mut client = Client::open();
-    client.sender(0, 2);
-    let transfer = weida_amqp::amqp10::codec::Transfer {
-        delivery_id: Some(0),
-        delivery_tag: Some(bytes::Bytes::from_static(b"t")),
-        settled: Some(true),
-        ..Default::default()
-    };
-    let events = client
-        .say_with(0, Performative::Transfer(transfer), b"x")
-        .unwrap();
-    assert!(matches!(&*events, [Event::Detached(_)]));
+    let link = client.sender(0, 2);
+    client.machine.pass_over_above(link, 1000);
+    for id in 0..4 {
+        delivered(client.transfer(0, id, false, b"x"));
+    }
+    assert!(client.heard().is_empty());
+    assert_eq!(client.transfer(0, 4, false, b"x"), [Event::Detached(link)]);
 }
 
 /// Refused: attached to nothing, detached with the reason, and the session goes on. [amqp 20 B-19] [amqp 21 B-7]

@@ -131,7 +131,7 @@ impl Broker {
             rcv_settle_mode: ReceiverSettleMode::Second,
             ..Attach::new("link", 0, role)
         };
-        broker.machine.attach(channel, attach, 5, true).unwrap();
+        broker.machine.attach(channel, attach, 5).unwrap();
         let heard = broker.heard();
         assert!(matches!(
             &*heard,

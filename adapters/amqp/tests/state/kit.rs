@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Decoded, DeliveryState, Flow, Header, Open, Performative, Role, Source, Target,
-    Transfer, decode_frame,
+    Attach, Begin, Decoded, DeliveryState, Flow, Header, Open, Performative, Role,
+    SenderSettleMode, Source, Target, Transfer, decode_frame,
 };
 use weida_amqp::amqp10::state::{Accepted, Connection, Delivery, Event, LinkId, Terms, Violation};
 
@@ -29,7 +29,7 @@ pub(crate) fn accepted(credit: u32) -> Accepted {
         target: Some(Target::node(Some("q"))),
         max_message_bytes: 1000,
         credit,
-        unsettled_only: true,
+        snd_settle_mode: SenderSettleMode::Mixed,
     }
 }
 

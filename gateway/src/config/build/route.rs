@@ -121,11 +121,13 @@ fn route(
         route,
         pattern: ends.pattern,
         delivery_limit: promise.limit,
+        accepts_loss: promise.accepts_loss,
         source_location: graph::location(&ends.from, listen, brokers),
         sink_location: graph::location(&ends.to, listen, brokers),
         // A broker's responders may be slow, so their attempts are limited only on request.
         limits_request_attempts: view.has("attempt_timeout")
             || (ends.to.weida().is_some() && !ends.has_zmq()),
+        source_is_queue: ends.source_is_queue(),
         from: ends.from,
         to: ends.to,
         conditions: stack.conditions,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weida_amqp::amqp10::client::SUBJECT;
 use weida_amqp::amqp091::Broker;
 
 use super::{AuthMethod, ServerTls};
@@ -156,4 +157,12 @@ pub struct AddressEnd {
     pub fans_out: bool,
     /// Larger messages need not be held whole. Default 1 MiB; `None` toward a listener that writes messages down for its clients.
     pub stream_above: Option<usize>,
+}
+
+impl NodeEnd {
+    /// Returns whether all messages go to the same queues. RabbitMQ 3 takes the subject as the
+    /// routing key at an `/exchange/` address.
+    pub(super) fn ignores_subject(&self) -> bool {
+        !self.address.contains(SUBJECT) && !self.address.starts_with("/exchange/")
+    }
 }

@@ -28,8 +28,12 @@ pub struct RouteConfig {
     pub pattern: Pattern,
     /// Why the ends cannot keep at-least-once; `None` if they can.
     pub delivery_limit: Option<&'static str>,
+    /// Whether the file sets `delivery = "at-most-once"`.
+    pub accepts_loss: bool,
     /// Where its messages come from.
     pub from: End,
+    /// Whether the source is queue-like, so that its messages wait for a slow consumer.
+    pub source_is_queue: bool,
     /// Where they go.
     pub to: End,
     /// Where the source reads, for loop detection.
@@ -83,6 +87,26 @@ impl RouteConfig {
         self.overflow == Overflow::Spill && by_us
     }
 
+    /// Returns the route for the adapter of a source that redelivers.
+    ///
+    /// If only the destination makes the route at-most-once, the source still keeps each message
+    /// until the route has sent it.
+    #[must_use]
+    pub fn source_route(&self) -> Route {
+        let mut route = self.route.clone();
+        let redelivers = self
+            .from
+            .foreign()
+            .is_some_and(|end| end.forgets().is_none());
+        if redelivers && !self.accepts_loss && !route.is_request {
+            route.delivery = DeliveryClass::AtLeastOnce;
+            if route.ack_on == AckOn::Sent {
+                route.ack_on = AckOn::Receipt;
+            }
+        }
+        route
+    }
+
     /// Returns the route for the destination's adapter.
     ///
     /// If the spool provides `ack_on`, the destination is asked for its best level instead,
@@ -119,6 +143,8 @@ impl RouteConfig {
                     .then_some(self.attempt_timeout),
             }),
             at_most_once,
+            keeps_until_sent: self.source_is_queue && !self.accepts_loss
+                || self.source_route().delivery == DeliveryClass::AtLeastOnce,
             buffer_messages: self.buffer.messages,
             buffer_bytes: self.buffer.bytes,
             max_in_flight: match route.is_request {
@@ -136,6 +162,7 @@ impl RouteConfig {
             },
             store_first: self.is_settled_by_store(),
             fixed_destination: route.topic.is_static()
+                || matches!(self.to.foreign(), Some(ForeignEnd::Node(end)) if end.ignores_subject())
                 || (self.to.weida().is_some() && self.pattern == Pattern::Push),
             ordering: self.flow.ordering,
             timeout: route.timeout.filter(|_| !route.is_request),

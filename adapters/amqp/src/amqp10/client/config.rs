@@ -111,9 +111,11 @@ pub struct NodeSource {
     pub credit: u16,
     /// Leaves it to the broker to settle after it heard an outcome. Default false.
     pub settles_second: bool,
-    /// A message above 128 MiB, which is never held and so can be no dead letter, stops the route and stays at the broker. Default
-    /// false: it is rejected. (Named loss N21.)
+    /// Whether a message that is too large to buffer (128 MiB) stops the route and stays at the
+    /// broker. By default it is rejected, and its dead letter has no payload.
     pub stops_at_oversize: bool,
+    /// The topic of a message without a subject. Default empty.
+    pub default_topic: Box<str>,
     /// A body that is one string or binary value is taken as it reads, not as it is encoded. Default false.
     pub text_body: bool,
     /// Application properties that stay behind. With any, those beyond the bound stay behind too instead of ending the message.
@@ -131,6 +133,7 @@ impl NodeSource {
             credit: 128,
             settles_second: false,
             stops_at_oversize: false,
+            default_topic: Box::default(),
             text_body: false,
             drop_meta: MetaNames::default(),
         }

@@ -175,9 +175,8 @@ impl Wire {
         &mut self,
         attach: Attach,
         credit: u32,
-        lossless: bool,
     ) -> Result<(LinkId, Box<Attach>), Fault> {
-        let link = self.machine.attach(self.session, attach, credit, lossless);
+        let link = self.machine.attach(self.session, attach, credit);
         let link = link.ok_or(Fault::Silent)?;
         let within = self.attach_timeout;
         let answered = async {

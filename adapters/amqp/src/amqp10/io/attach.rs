@@ -114,12 +114,12 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 );
             }
             let asks = host.outlets.iter().any(|it| it.asks());
-            let accepted = |target, unsettled_only| Accepted {
+            let accepted = |target| Accepted {
                 source: attach.source.clone().map(forgetful),
                 target: Some(target),
                 max_message_bytes: host.config.max_encoded_bytes(),
                 credit: CREDIT,
-                unsettled_only,
+                snd_settle_mode: attach.snd_settle_mode,
             };
             let address = match &attach.target {
                 Some(Target::Coordinator) => return unsupported("transactions are not supported"),
@@ -128,8 +128,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 }
                 // An answer may come there as well: many clients have one such link for all that they say.
                 Some(Target::Node { address: None, .. }) if host.config.anonymous_relay || asks => {
-                    let lossless = host.config.anonymous_relay;
-                    return Ok(Granted::Relay(accepted(Target::node(None), lossless)));
+                    return Ok(Granted::Relay(accepted(Target::node(None))));
                 }
                 Some(Target::Node { address, .. }) => address.as_deref(),
                 None => None,
@@ -138,18 +137,13 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 return unsupported("anonymous relay is disabled; set a target address");
             };
             if asks && *address == *host.questions.address() {
-                let accepted = accepted(Target::node(Some(address)), false);
+                let accepted = accepted(Target::node(Some(address)));
                 return Ok(Granted::Answers(accepted));
             }
             let mut inlets = host.inlets.iter();
             let found = inlets.find(|it| bare(&it.config.address) == bare(address));
             let found = found.filter(|_| address.len() <= MAX_ADDRESS);
             let inlet = allowed(host, caller, address, attach.role, found)?;
-            let settles = attach.snd_settle_mode == SenderSettleMode::Settled;
-            if settles && !inlet.lets_go() {
-                let text = "this address does not accept pre-settled messages; send them unsettled";
-                return refuse(op, Refusal::Unsupported, Condition::NotAllowed, text);
-            }
             let mut target = Target::node(Some(address));
             if lasts
                 && let Target::Node {
@@ -159,11 +153,8 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 (*durable, *expiry) = (1, Expiry::Never);
             }
             let accepted = Accepted {
-                source: attach.source.clone().map(forgetful),
-                target: Some(target),
-                max_message_bytes: host.config.max_encoded_bytes(),
                 credit: inlet.config.credit,
-                unsettled_only: !inlet.lets_go(),
+                ..accepted(target)
             };
             Ok(Granted::In(Arc::clone(inlet), accepted))
         }
@@ -181,7 +172,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 target: attach.target.clone(),
                 max_message_bytes: 0,
                 credit: 0,
-                unsettled_only: false,
+                snd_settle_mode: SenderSettleMode::Mixed,
             };
             if source.dynamic {
                 if goes_on {

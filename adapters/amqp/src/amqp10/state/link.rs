@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::amqp10::codec::{Condition, DeliveryState, Role, Source, Target, Transfer};
+use crate::amqp10::codec::{
+    Condition, DeliveryState, Role, SenderSettleMode, Source, Target, Transfer,
+};
 
 /// Bytes from which on a message is not copied.
 const WORTH_KEEPING: usize = 4 << 10;
@@ -73,8 +75,8 @@ pub struct Accepted {
     pub max_message_bytes: usize,
     /// Messages that may be unsettled at once, for links that bring them.
     pub credit: u32,
-    /// Nothing on this link is settled before its outcome.
-    pub unsettled_only: bool,
+    /// The settlement mode in our `attach`.
+    pub snd_settle_mode: SenderSettleMode,
 }
 
 /// One link of a session.
@@ -113,7 +115,6 @@ pub(super) struct Incoming {
     /// Like `stopped`, but only until the route takes messages again.
     pub(super) paused: bool,
     max_message_bytes: usize,
-    unsettled_only: bool,
     partial: Option<Partial>,
     /// Somebody wants to know of a message that grows beyond this.
     pub(super) watched_above: usize,
@@ -170,7 +171,6 @@ impl Incoming {
             paused: false,
             tolerates_overdraft: false,
             max_message_bytes: accepted.max_message_bytes,
-            unsettled_only: accepted.unsettled_only,
             partial: None,
             watched_above: usize::MAX,
             max_held_bytes: usize::MAX,
@@ -202,10 +202,6 @@ impl Incoming {
         }
         // What is said last holds. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
-        if partial.settled && self.unsettled_only {
-            let why = "this link does not accept pre-settled messages; send them unsettled";
-            return Err(Broken(Condition::NotAllowed, why));
-        }
         let gone = partial.passed.or(partial.passed_over);
         let before = gone.unwrap_or(partial.bytes.len());
         let size = before.saturating_add(part.len());

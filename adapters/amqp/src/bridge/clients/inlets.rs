@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_bridge::body::Streaming;
 use weida_bridge::{Ack, AckAction, AckTag, Envelope, Fabric, FabricError};
-use weida_bridge::{DeliveryClass, SessionRef, SourceHandle};
+use weida_bridge::{SessionRef, SourceHandle};
 
 use self::pipes::Pipes;
 use crate::amqp10::ListenerMetrics;
@@ -42,11 +42,6 @@ impl Inlet {
     pub(crate) fn new(config: IngressRoute, fabric: &dyn Fabric) -> Result<Self, FabricError> {
         let source = fabric.source(&config.route.id)?;
         Ok(Self { config, source })
-    }
-
-    /// Returns whether the route is at-most-once, so that senders may pre-settle.
-    pub(crate) fn lets_go(&self) -> bool {
-        self.config.route.delivery == DeliveryClass::AtMostOnce
     }
 
     /// Returns the limits for streamed bodies, if the route accepts them.
@@ -176,6 +171,7 @@ impl Inlets {
         let intake = Intake {
             route: &config.route,
             address: &config.address,
+            default_topic: &config.default_topic,
             text_body: config.text_body,
             drop_meta: &config.drop_meta,
             session: &self.sender.shown,
@@ -183,9 +179,10 @@ impl Inlets {
             reserved_meta_removed: &metrics.reserved_meta_removed,
             meta_left_out: &metrics.meta_left_out,
         };
-        let reply_to = intake.push(&mut lane.source, self.next_tag, &delivery, now, finish);
+        let pushed = intake.push(&mut lane.source, self.next_tag, &delivery, now, finish);
         delivery.message = Bytes::new();
-        lane.unsettled.insert(self.next_tag, (delivery, reply_to));
+        lane.unsettled
+            .insert(self.next_tag, (delivery, pushed.reply_to));
         self.next_tag += 1;
     }
 

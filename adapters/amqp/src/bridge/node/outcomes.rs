@@ -16,7 +16,7 @@ pub(super) fn not_accepted(
     match state {
         Some(DeliveryState::Rejected(Some(error))) => rejected(error, address),
         // RabbitMQ gives no error when a full queue refuses a message.
-        Some(DeliveryState::Rejected(None)) if is_rabbitmq => Outcome::Unavailable,
+        Some(DeliveryState::Rejected(None)) if is_rabbitmq => Outcome::Refused(Refusal::QueueFull),
         // An `undeliverable-here` message must not be sent on this link again. [AMQP10 3.4.5]
         Some(
             DeliveryState::Rejected(None)
@@ -45,10 +45,9 @@ fn rejected(error: &ErrorBody, address: &str) -> Outcome {
     if is_missing && subject_selects_node(address) {
         // Other subjects may have a node, so this message must not hold them up.
         Outcome::Refused(Refusal::UnknownEndpoint)
-    } else if is_missing
-        || error.is(Condition::ResourceLimitExceeded)
-        || error.is(Condition::ResourceLocked)
-    {
+    } else if error.is(Condition::ResourceLimitExceeded) {
+        Outcome::Refused(Refusal::QueueFull)
+    } else if is_missing || error.is(Condition::ResourceLocked) {
         Outcome::Unavailable
     } else if error.is(Condition::UnauthorizedAccess) {
         Outcome::Dropped(DropCause::NotAuthorized)
@@ -101,7 +100,7 @@ mod tests {
             (
                 Condition::ResourceLimitExceeded,
                 "orders",
-                Outcome::Unavailable,
+                Outcome::Refused(Refusal::QueueFull),
             ),
             (
                 Condition::UnauthorizedAccess,
@@ -132,7 +131,12 @@ mod tests {
     fn rabbitmq_signals_full_queues_and_unroutable_messages_without_an_error() {
         let (rejected, released) = (DeliveryState::Rejected(None), DeliveryState::Released);
         for (state, address, is_rabbitmq, expected) in [
-            (&rejected, "/queues/a", true, Outcome::Unavailable),
+            (
+                &rejected,
+                "/queues/a",
+                true,
+                Outcome::Refused(Refusal::QueueFull),
+            ),
             (
                 &rejected,
                 "/queues/a",

@@ -12,10 +12,13 @@ use super::reading::Reading;
 use super::reserved::is_management;
 use super::{Served, link_ended};
 use crate::amqp10::client::{Fault, NodeSource, Wire};
-use crate::amqp10::codec::{Attach, ReceiverSettleMode, Role, SenderSettleMode, Source, Target};
+use crate::amqp10::codec::{
+    Attach, Condition, ReceiverSettleMode, Role, SenderSettleMode, Source, Target, Value,
+};
 use crate::amqp10::state::LinkId;
 use crate::amqp091::BrokerMetrics;
 use crate::bridge::intake::{Intake, Origin};
+use crate::bridge::stream::StreamPosition;
 
 /// The outcomes that the reader sends.
 const OUTCOMES: [&str; 4] = [
@@ -24,6 +27,9 @@ const OUTCOMES: [&str; 4] = [
     "amqp:released:list",
     "amqp:modified:list",
 ];
+
+/// The filter that selects the first message of a RabbitMQ stream.
+const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
 
 /// The source of one route. It outlives its connections.
 pub(crate) struct NodeReader {
@@ -34,6 +40,7 @@ pub(crate) struct NodeReader {
     session: Arc<SessionRef>,
     /// Includes the role, because some brokers confuse a sender and a receiver of the same name.
     pub(super) link_name: Box<str>,
+    position: StreamPosition,
 }
 
 impl NodeReader {
@@ -50,6 +57,7 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: format!("{container_id}.{id}.receiver").into(),
+            position: StreamPosition::default(),
             config,
         })
     }
@@ -84,7 +92,20 @@ impl NodeReader {
             let Some(link) = stop.run_until_cancelled(self.attach(wire)).await else {
                 return Ok(Served::Stopped);
             };
-            if let Some(served) = Reading::new(self, link?).run(wire, stop, drain).await? {
+            // A stream that is created again starts at offset 0.
+            if link
+                .as_ref()
+                .is_err_and(|fault| fault.is(Condition::NotFound))
+            {
+                self.position = StreamPosition::default();
+            }
+            let link = link?;
+            let mut position = std::mem::take(&mut self.position);
+            let served = Reading::new(self, link, &mut position)
+                .run(wire, stop, drain)
+                .await;
+            self.position = position;
+            if let Some(served) = served? {
                 return Ok(served);
             }
         }
@@ -107,6 +128,7 @@ impl NodeReader {
                 stepped = wire.step() => stepped?,
             }
         }
+        let filter = self.position.rewind().map_or(Value::Null, offset_filter);
         let (config, at_most_once) = (&self.config, self.is_at_most_once());
         let attach = Attach {
             snd_settle_mode: match at_most_once {
@@ -120,14 +142,13 @@ impl NodeReader {
             source: Some(Source {
                 address: Some(config.address.clone()),
                 outcomes: OUTCOMES.map(Box::from).into(),
+                filter,
                 ..Source::default()
             }),
             target: Some(Target::node(Some(config.route.id.as_str()))),
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
-        let (link, _) = wire
-            .attach(attach, config.credit.into(), !at_most_once)
-            .await?;
+        let (link, _) = wire.attach(attach, config.credit.into()).await?;
         wire.hold_up_to(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
         self.set_state(ConnectionState::Connected);
@@ -143,6 +164,7 @@ impl NodeReader {
         Intake {
             route: &self.config.route,
             address: &self.config.address,
+            default_topic: &self.config.default_topic,
             text_body: self.config.text_body,
             drop_meta: &self.config.drop_meta,
             session: &self.session,
@@ -151,4 +173,10 @@ impl NodeReader {
             meta_left_out: &self.metrics.meta_left_out,
         }
     }
+}
+
+fn offset_filter(offset: i64) -> Value {
+    let name = || Value::Symbol(OFFSET_FILTER.into());
+    let filter = Value::Described(Box::new((name(), Value::Long(offset))));
+    Value::Map(vec![(name(), filter)])
 }

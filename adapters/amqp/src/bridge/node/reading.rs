@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, Outcome, SourceHandle};
+use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
 
 use super::Served;
 use super::outcomes::is_rabbitmq_queue;
@@ -26,6 +26,7 @@ use crate::amqp10::client::{Fault, Wire};
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::bridge::message::{ReplyTo, disposition, rejected};
+use crate::bridge::stream::StreamPosition;
 
 /// Bytes of unsettled messages above which the session window is not extended.
 const FULL_BYTES: usize = 8 << 20;
@@ -53,6 +54,9 @@ pub(super) struct Reading<'a> {
     reader: &'a NodeReader,
     source: SourceHandle,
     link: LinkId,
+    position: &'a mut StreamPosition,
+    /// Whether a suspended route detaches the link.
+    detaches: bool,
     state: State,
     unsettled: BTreeMap<AckTag, Unsettled>,
     unsettled_bytes: usize,
@@ -65,10 +69,16 @@ pub(super) struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    pub(super) fn new(reader: &'a NodeReader, link: LinkId) -> Self {
+    pub(super) fn new(
+        reader: &'a NodeReader,
+        link: LinkId,
+        position: &'a mut StreamPosition,
+    ) -> Self {
         Self {
             source: reader.source.fork(),
             link,
+            position,
+            detaches: false,
             state: State::Consuming,
             unsettled: BTreeMap::new(),
             unsettled_bytes: 0,
@@ -92,7 +102,7 @@ impl<'a> Reading<'a> {
         let config = &self.reader.config;
         // An idle link would remain the single active consumer of a RabbitMQ queue. Any other
         // address may be a subscription that ends with its link.
-        let detaches =
+        self.detaches =
             wire.is_rabbitmq() && is_rabbitmq_queue(&config.address) && !config.route.is_request;
         let mut drain_until = None;
         let mut acks = Vec::new();
@@ -122,7 +132,7 @@ impl<'a> Reading<'a> {
                 debug!(unsettled = self.unsettled.len(), "source drained");
                 return Ok(Some(Served::Stopped));
             }
-            if is_idle && detaches {
+            if is_idle && self.detaches {
                 wire.machine().detach(self.link, None);
                 return Ok(None);
             }
@@ -147,7 +157,9 @@ impl<'a> Reading<'a> {
 
     /// Withdraws or restores credit, and releases recalled messages.
     fn update_state(&mut self, is_stopping: bool, wire: &mut Wire) {
-        let consumes = !is_stopping && !self.source.is_suspended();
+        // Only a new link reads the released messages of a stream again.
+        let must_reattach = self.state != State::Consuming && self.position.offset().is_some();
+        let consumes = !is_stopping && !self.source.is_suspended() && !must_reattach;
         let next = match self.state {
             _ if consumes => State::Consuming,
             State::Consuming | State::Recalling if self.source.outstanding() > 0 => {
@@ -175,32 +187,29 @@ impl<'a> Reading<'a> {
     /// Hands a message to the route. Returns `false` if the route has to stop at it.
     fn on_delivery(&mut self, mut delivery: Delivery, wire: &mut Wire, now: Instant) -> bool {
         let reader = self.reader;
-        if let Some(bytes) = delivery.passed_over_bytes {
+        if let Some(bytes) = delivery.passed_over_bytes
+            && reader.config.stops_at_oversize
+        {
             let (route, address) = (&reader.config.route.id, &reader.config.address);
             let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
             warn!(%route, reason, "message is undeliverable");
-            if reader.config.stops_at_oversize {
-                reader.metrics.set_problem(route, Some(&reason));
-                reader.set_state(ConnectionState::Failed(reason.into()));
-                return false;
-            }
-            self.source
-                .discard(bytes, &Outcome::Dropped(DropCause::TooLarge));
-            reader.metrics.nacked.add(1);
-            wire.machine()
-                .settle(self.link, &delivery, rejected(DropCause::TooLarge));
-            return true;
+            reader.metrics.set_problem(route, Some(&reason));
+            reader.set_state(ConnectionState::Failed(reason.into()));
+            return false;
         }
         let tag = self.next_tag;
         self.next_tag += 1;
         // The transfer was under way when the credit was withdrawn.
         let is_returned = self.state != State::Consuming && !delivery.settled;
         if !is_returned {
-            let reply_to = reader
+            let pushed = reader
                 .intake()
                 .push(&mut self.source, tag, &delivery, now, |_| {});
             self.requests
-                .extend(reply_to.map(|reply_to| (tag, reply_to)));
+                .extend(pushed.reply_to.map(|reply_to| (tag, reply_to)));
+            if let Some(offset) = pushed.stream_offset.filter(|_| self.detaches) {
+                self.position.on_delivery(tag, offset);
+            }
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
@@ -255,11 +264,18 @@ impl<'a> Reading<'a> {
         }
     }
 
-    fn settle(&mut self, tag: AckTag, state: DeliveryState, wire: &mut Wire) {
+    fn settle(&mut self, tag: AckTag, mut state: DeliveryState, wire: &mut Wire) {
         let Some(Unsettled { delivery, bytes }) = self.unsettled.remove(&tag) else {
             return;
         };
         self.unsettled_bytes -= bytes;
+        if state != DeliveryState::Released {
+            self.position.on_finished(tag);
+        }
+        // Our dead letter has no payload, so the broker's own dead-lettering must still apply.
+        if state == DeliveryState::Accepted && delivery.passed_over_bytes.is_some() {
+            state = rejected(DropCause::TooLarge);
+        }
         let metrics = &self.reader.metrics;
         metrics.prefetch_used.sub(1);
         metrics

@@ -154,7 +154,7 @@ impl Replies {
             target: Some(Target::node(Some(address))),
             ..Attach::new(&name, 0, Role::Sender)
         };
-        if let Some(link) = machine.attach(session, attach, 0, false) {
+        if let Some(link) = machine.attach(session, attach, 0) {
             let requester = Requester {
                 address: address.into(),
                 session,

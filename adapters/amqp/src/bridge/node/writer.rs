@@ -40,6 +40,9 @@ const VOLATILE: &str = "rabbitmq:volatile-queue";
 const DENIED_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of denied subjects that are remembered.
 const MAX_DENIED: usize = 1024;
+/// How many messages are sent one at a time after a denial, which duplicates the unsettled messages
+/// before it.
+const SERIAL_MESSAGES: usize = 256;
 
 /// The sink of one route. It outlives its connections.
 pub(crate) struct NodeWriter {
@@ -50,6 +53,8 @@ pub(crate) struct NodeWriter {
     link_name: Box<str>,
     /// Subjects over which the broker ended a session, with the entry's expiry and the reason.
     denied: HashMap<String, (Instant, String)>,
+    /// The outcomes that remain until pipelining resumes.
+    serial: usize,
 }
 
 /// The writer's state on one connection.
@@ -92,6 +97,7 @@ impl NodeWriter {
             metrics: Arc::clone(metrics),
             link_name: format!("{container_id}.{id}.sender").into(),
             denied: HashMap::new(),
+            serial: 0,
             config,
         })
     }
@@ -135,7 +141,7 @@ impl NodeWriter {
             target: Some(Target::node(target)),
             ..Attach::new(&self.link_name, 0, Role::Sender)
         };
-        let (link, _) = wire.attach(attach, 0, false).await?;
+        let (link, _) = wire.attach(attach, 0).await?;
         self.metrics.set_problem(&route.id, None);
         self.sink.set_state(ConnectionState::Connected);
         self.sink.retry_now();
@@ -166,7 +172,7 @@ impl NodeWriter {
             target: Some(Target::node(None)),
             ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
         };
-        let (link, attach) = wire.attach(attach, REPLY_CREDIT, false).await?;
+        let (link, attach) = wire.attach(attach, REPLY_CREDIT).await?;
         wire.hold_up_to(link, self.config.route.max_message_bytes);
         // Some brokers accept the link without creating an address.
         let address = attach.source.and_then(|source| source.address);
@@ -220,7 +226,7 @@ impl Writing<'_> {
                 self.on_event(event, wire)?;
             }
             let now = Instant::now();
-            while self.credit(wire) > 0
+            while self.credit(wire).min(self.window()) > 0
                 && let Some(delivery) = self.unsent.pop_front()
             {
                 self.send(delivery, wire, now);
@@ -234,8 +240,9 @@ impl Writing<'_> {
                 debug!(unsettled = self.in_flight.len(), "destination drained");
                 return Ok(Served::Stopped);
             }
-            let room = self.credit(wire).min(BATCH);
-            let blocked_at = self.check_blocked(room == 0, now);
+            let credit = self.credit(wire);
+            let room = credit.min(self.window());
+            let blocked_at = self.check_blocked(credit == 0, now);
             let due = blocked_at.into_iter().chain(drain_until).min();
             let sink = &mut self.writer.sink;
             tokio::select! {
@@ -260,6 +267,14 @@ impl Writing<'_> {
         match wire.has_room() && wire.machine().is_open(self.link) {
             true => wire.machine().credit(self.link) as usize,
             false => 0,
+        }
+    }
+
+    /// Returns how many messages may be sent before the next outcome.
+    fn window(&self) -> usize {
+        match self.writer.serial {
+            0 => BATCH,
+            _ => usize::from(self.in_flight.is_empty()),
         }
     }
 
@@ -291,6 +306,7 @@ impl Writing<'_> {
             Event::Settled(link, id, state) if link == self.link => {
                 if let Some(sent) = self.in_flight.remove(&id) {
                     self.writer.metrics.in_flight.sub(1);
+                    self.writer.serial = self.writer.serial.saturating_sub(1);
                     self.starved_since = None;
                     self.settled(sent, state.as_ref());
                 }
@@ -401,8 +417,11 @@ impl Writing<'_> {
             Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::NoSubscriber)
         );
         self.writer.metrics.unroutable.add(u64::from(is_unroutable));
-        let is_retried =
-            (is_unroutable || outcome == Outcome::Unavailable) && !config.route.is_request;
+        let is_waiting = matches!(
+            outcome,
+            Outcome::Unavailable | Outcome::Refused(Refusal::QueueFull)
+        );
+        let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
         let what = format_args!("the broker {}", describe(state));
         self.fail(&sent, outcome, self.writer.reason(&sent.subject, what));
         if is_retried {
@@ -464,6 +483,7 @@ impl Writing<'_> {
             return served;
         };
         let entry = (now + DENIED_FOR, self.writer.reason(subject, &what));
+        self.writer.serial = SERIAL_MESSAGES;
         let denied = &mut self.writer.denied;
         denied.retain(|_, (until, _)| now < *until);
         if denied.len() < MAX_DENIED {

@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 use weida_bridge::{Backoff, ConnectionState};
 
 pub(crate) use self::side_publisher::SidePublisher;
@@ -29,38 +30,62 @@ use crate::amqp091::{Connection, Fault, LinkState};
 /// Longest delay before a failed channel is opened again.
 const MAX_REOPEN_DELAY: Duration = Duration::from_secs(5);
 
-fn reopen_backoff() -> Backoff {
-    Backoff::new(Backoff::BASE, MAX_REOPEN_DELAY, Backoff::JITTER)
+/// A route's use of a connection that several routes share.
+struct SharedConnection {
+    link: watch::Receiver<LinkState>,
+    /// The generation of the connection that `next` returned last.
+    generation: u64,
+    /// The delay before a failed channel is opened again.
+    backoff: Backoff,
 }
 
-/// Waits for a usable connection, and reports the link's state until there is one.
-///
-/// Returns the connection with its generation, or `None` if the link has shut down.
-async fn next_connection(
-    link: &mut watch::Receiver<LinkState>,
-    report: impl Fn(ConnectionState),
-) -> Option<(Arc<Connection>, u64)> {
-    loop {
-        let current = link.borrow_and_update().clone();
-        if let Some(connection) = current.usable() {
-            return Some((Arc::clone(connection), current.generation));
+impl SharedConnection {
+    fn new(link: watch::Receiver<LinkState>) -> Self {
+        Self {
+            link,
+            generation: 0,
+            backoff: Backoff::new(Backoff::BASE, MAX_REOPEN_DELAY, Backoff::JITTER),
         }
-        report(current.state);
-        link.changed().await.ok()?;
     }
-}
 
-/// Waits until the link's state changes. Fails if connection number `generation` has ended.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-async fn link_changed(link: &mut watch::Receiver<LinkState>, generation: u64) -> Result<(), Fault> {
-    link.changed().await.map_err(|_closed| Fault::Lost)?;
-    let link = link.borrow();
-    match link.connection.is_some() && link.generation == generation {
-        true => Ok(()),
-        false => Err(Fault::Lost),
+    /// Waits for a usable connection, and reports the link's state until there is one.
+    ///
+    /// Returns `None` on shutdown.
+    async fn next(
+        &mut self,
+        stop: &CancellationToken,
+        report: impl Fn(ConnectionState),
+    ) -> Option<Arc<Connection>> {
+        while !stop.is_cancelled() {
+            let current = self.link.borrow_and_update().clone();
+            if let Some(connection) = current.usable() {
+                self.generation = current.generation;
+                return Some(Arc::clone(connection));
+            }
+            report(current.state);
+            stop.run_until_cancelled(self.link.changed()).await?.ok()?;
+        }
+        None
+    }
+
+    /// Waits until the connection's state changes, and returns it. Fails if the connection has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    async fn changed(&mut self) -> Result<ConnectionState, Fault> {
+        self.link.changed().await.map_err(|_closed| Fault::Lost)?;
+        let link = self.link.borrow();
+        match link.connection.is_some() && link.generation == self.generation {
+            true => Ok(link.state.clone()),
+            false => Err(Fault::Lost),
+        }
+    }
+
+    /// Waits for the next backoff delay, or until `stop`.
+    async fn back_off(&mut self, stop: &CancellationToken) {
+        let delay = sleep(self.backoff.next(&mut rand::rng()));
+        stop.run_until_cancelled(delay).await;
     }
 }
 

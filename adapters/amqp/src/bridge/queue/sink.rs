@@ -12,15 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{Backoff, ConnectionState, Fabric, FabricError, SinkHandle};
+use weida_bridge::{ConnectionState, Fabric, FabricError, SinkHandle};
 
 use self::pacing::Pacing;
 use self::session::{End, Session};
 use super::requests::Replies;
-use super::{failure_state, next_connection, reopen_backoff};
+use super::{SharedConnection, failure_state};
 use crate::amqp091::{BrokerMetrics, Channel, Connection, ExchangeSink, Fault, LinkState};
 
 /// The sink of one route.
@@ -28,13 +27,12 @@ pub(crate) struct Sink {
     config: ExchangeSink,
     handle: SinkHandle,
     metrics: Arc<BrokerMetrics>,
-    link: watch::Receiver<LinkState>,
+    connection: SharedConnection,
     /// The login to put in `user-id`, if configured.
     user_id: Option<Box<str>>,
     /// Whether a confirmed persistent message is on stable storage.
     stores: bool,
     pacing: Pacing,
-    backoff: Backoff,
     /// Whether the broker closed the last channel over a publish. A new channel then proves nothing.
     was_refused: bool,
 }
@@ -51,11 +49,10 @@ impl Sink {
         Ok(Self {
             handle: fabric.sink(&config.route.id)?,
             metrics: Arc::clone(metrics),
-            link,
+            connection: SharedConnection::new(link),
             user_id: config.set_user_id.then(|| user_name.into()),
             stores: stores(&config),
             pacing: Pacing::default(),
-            backoff: reopen_backoff(),
             was_refused: false,
             config,
         })
@@ -63,13 +60,11 @@ impl Sink {
 
     /// Publishes until `stop`. Unconfirmed messages then have `drain` to be confirmed.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
-        loop {
-            let handle = &self.handle;
-            let connection = next_connection(&mut self.link, |state| handle.set_state(state));
-            let Some(Some((connection, generation))) = stop.run_until_cancelled(connection).await
-            else {
-                return;
-            };
+        while let Some(connection) = self
+            .connection
+            .next(&stop, |state| self.handle.set_state(state))
+            .await
+        {
             let Some(opened) = stop.run_until_cancelled(self.open(&connection)).await else {
                 return;
             };
@@ -77,7 +72,7 @@ impl Sink {
             let end = match opened {
                 Ok((channel, replies)) => {
                     let session = Session::new(&mut self, &channel, replies);
-                    let end = session.run(generation, &stop, drain).await;
+                    let end = session.run(&stop, drain).await;
                     channel.close().await;
                     end
                 }
@@ -89,10 +84,7 @@ impl Sink {
             match end {
                 End::Stopped => return,
                 End::MessageRefused => {}
-                End::Failed => {
-                    let delay = sleep(self.backoff.next(&mut rand::rng()));
-                    stop.run_until_cancelled(delay).await;
-                }
+                End::Failed => self.connection.back_off(&stop).await,
             }
         }
     }

@@ -10,39 +10,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
-    AckTag, Backoff, ConnectionState, DeliveryClass, DropCause, Envelope, Fabric, FabricError,
-    SessionRef, SourceHandle, Topic,
+    AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Fabric, FabricError, SessionRef,
+    SourceHandle, Topic,
 };
 
 use self::session::{End, Session};
 use super::properties::{Crossing, LeftOut};
 use super::side_publisher::SidePublisher;
-use super::{failure_state, next_connection, reopen_backoff};
+use super::{SharedConnection, failure_state};
 use crate::amqp091::{
     BrokerMetrics, Channel, Connection, Consume, Fault, LinkState, NO_TEXT, Queue, QueueSource,
     Received, StreamOffset, Value,
 };
 use crate::bridge::names::AMQP;
-
-const STREAM_OFFSET: &str = "x-stream-offset";
+use crate::bridge::stream::{STREAM_OFFSET, StreamPosition};
 
 /// The source of one route.
 pub(crate) struct Source {
     config: QueueSource,
     handle: SourceHandle,
     metrics: Arc<BrokerMetrics>,
-    link: watch::Receiver<LinkState>,
+    connection: SharedConnection,
     side_publisher: Arc<SidePublisher>,
     origin: Arc<SessionRef>,
-    backoff: Backoff,
     /// The topic of the previous message, which the next one usually shares.
     last_topic: Topic,
-    /// The offset of the last message from a stream queue. The broker does not store it.
-    offset: Option<u64>,
+    position: StreamPosition,
 }
 
 impl Source {
@@ -58,26 +55,23 @@ impl Source {
         Ok(Self {
             handle: fabric.source(&config.route.id)?,
             metrics: Arc::clone(metrics),
-            link,
+            connection: SharedConnection::new(link),
             side_publisher,
             origin,
-            backoff: reopen_backoff(),
             last_topic: Topic::new(&AMQP, ""),
-            offset: None,
+            position: StreamPosition::default(),
             config,
         })
     }
 
     /// Consumes the queue until `stop`. Messages at the destination then have `drain` to finish.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
-        loop {
-            let handle = &self.handle;
-            let connection = next_connection(&mut self.link, |state| handle.set_state(state));
-            let Some(Some((connection, generation))) = stop.run_until_cancelled(connection).await
-            else {
-                return;
-            };
-            let end = self.consume(&connection, generation, &stop, drain).await;
+        while let Some(connection) = self
+            .connection
+            .next(&stop, |state| self.handle.set_state(state))
+            .await
+        {
+            let end = self.consume(&connection, &stop, drain).await;
             drop(connection);
             match end {
                 Ok(End::Stopped) => break,
@@ -89,6 +83,10 @@ impl Source {
                     self.report(ConnectionState::Reconnecting(reason.into()));
                 }
                 Err(fault) => {
+                    // The queue no longer exists, or is no stream after all.
+                    if fault.code() == Some(404) || refuses_offset(&fault) {
+                        self.position = StreamPosition::default();
+                    }
                     let action = format!("consume from queue {:?}", self.config.queue);
                     self.report(failure_state(&action, &fault));
                 }
@@ -100,10 +98,7 @@ impl Source {
             if !self.is_at_most_once() || self.config.route.is_request {
                 self.handle.reset();
             }
-            let delay = sleep(self.backoff.next(&mut rand::rng()));
-            if stop.run_until_cancelled(delay).await.is_none() {
-                break;
-            }
+            self.connection.back_off(&stop).await;
         }
         self.handle.reset();
     }
@@ -124,7 +119,6 @@ impl Source {
     async fn consume(
         &mut self,
         connection: &Connection,
-        generation: u64,
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<End, Fault> {
@@ -133,7 +127,7 @@ impl Source {
         };
         let (channel, queue) = opened?;
         let mut session = Session::new(self, &channel, &queue);
-        let end = session.run(generation, stop, drain).await;
+        let end = session.run(stop, drain).await;
         // Closing ends the consumer and returns its messages in one step, so the next consumer of
         // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
         channel.close().await;
@@ -154,18 +148,14 @@ impl Source {
         Ok((channel, queue))
     }
 
-    fn consume_options(&self) -> Consume {
-        let number = |offset: u64| Value::I64(i64::try_from(offset).unwrap_or(i64::MAX));
-        let offset = self
-            .config
-            .stream_offset
-            .map(|start| match (self.offset, start) {
-                (Some(last), _) => number(last + 1),
-                (None, StreamOffset::First) => "first".into(),
-                (None, StreamOffset::Last) => "last".into(),
-                (None, StreamOffset::Next) => "next".into(),
-                (None, StreamOffset::At(offset)) => number(offset),
-            });
+    fn consume_options(&mut self) -> Consume {
+        let configured = self.config.stream_offset.map(|start| match start {
+            StreamOffset::First => "first".into(),
+            StreamOffset::Last => "last".into(),
+            StreamOffset::Next => "next".into(),
+            StreamOffset::At(offset) => Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)),
+        });
+        let offset = self.position.rewind().map(Value::I64).or(configured);
         Consume {
             arguments: Vec::from_iter(offset.map(|offset| (STREAM_OFFSET.into(), offset))),
             ..Consume::default()
@@ -190,11 +180,6 @@ impl Source {
 
     /// Converts a message and hands it to the route.
     fn push(&mut self, tag: Option<AckTag>, message: &Received, now: Instant) {
-        if self.config.stream_offset.is_some()
-            && let Some(Value::I64(offset)) = message.properties.header(STREAM_OFFSET)
-        {
-            self.offset = u64::try_from(*offset).ok();
-        }
         if self.last_topic.as_str() != &*message.routing_key {
             self.last_topic = Topic::new(&AMQP, &*message.routing_key);
         }
@@ -243,4 +228,10 @@ impl Source {
         }
         Ok(())
     }
+}
+
+/// Returns whether the broker refused to consume from an offset. A message that was moved from a
+/// stream to another queue can still have its offset as a header.
+fn refuses_offset(fault: &Fault) -> bool {
+    matches!(fault, Fault::Refused { code: 406, text } if text.contains(STREAM_OFFSET))
 }

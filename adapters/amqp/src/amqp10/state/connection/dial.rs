@@ -146,13 +146,7 @@ impl Connection {
 
     /// Asks for a link on a session of ours, under a handle that is free. The answer is [`Event::Attached`], or
     /// [`Event::Detached`] with a [`reason`](Self::reason). `None` when there is no session, or it has no room for a link.
-    pub fn attach(
-        &mut self,
-        channel: u16,
-        mut attach: Attach,
-        credit: u32,
-        lossless: bool,
-    ) -> Option<LinkId> {
+    pub fn attach(&mut self, channel: u16, mut attach: Attach, credit: u32) -> Option<LinkId> {
         let ours = self.dialled.as_mut()?.sessions.get_mut(&channel)?;
         let session = self.sessions.get_mut(&channel).filter(|it| !it.ending)?;
         let most = session.peer_handle_max.min(self.terms.handle_max);
@@ -166,7 +160,7 @@ impl Connection {
             target: None,
             max_message_bytes: usize::try_from(most).unwrap_or(usize::MAX),
             credit,
-            unsettled_only: lossless && attach.role == Role::Receiver,
+            snd_settle_mode: attach.snd_settle_mode,
         };
         ours.asked.insert(handle, terms);
         let asked = Link::Asked {

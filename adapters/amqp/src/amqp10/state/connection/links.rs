@@ -2,8 +2,7 @@
 
 use super::{Connection, Event, LinkId, Violation};
 use crate::amqp10::codec::{
-    Attach, Condition, Detach, ErrorBody, Performative, ReceiverSettleMode, Role, SenderSettleMode,
-    Value,
+    Attach, Condition, Detach, ErrorBody, Performative, ReceiverSettleMode, Role, Value,
 };
 use crate::amqp10::state::link::{Accepted, Incoming, Link, Outgoing};
 
@@ -88,10 +87,7 @@ impl Connection {
         };
         let most = u64::try_from(accepted.max_message_bytes).unwrap_or(u64::MAX);
         let attach = Attach {
-            snd_settle_mode: match (role, accepted.unsettled_only) {
-                (Role::Sender, true) => SenderSettleMode::Unsettled,
-                _ => SenderSettleMode::Mixed,
-            },
+            snd_settle_mode: accepted.snd_settle_mode,
             rcv_settle_mode: ReceiverSettleMode::First,
             source: accepted.source.clone(),
             target: accepted.target.clone(),

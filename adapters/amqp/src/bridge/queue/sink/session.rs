@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_bridge::{
-    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Outcome, Reason, Reply,
+    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Outcome, Reason, Refusal,
+    Reply,
 };
 
 use super::Sink;
@@ -21,7 +22,7 @@ use super::message::Message;
 use super::pacing::Pace;
 use crate::amqp091::{Answer, Channel, Confirmation, Delivered, Fault};
 use crate::bridge::queue::requests::Replies;
-use crate::bridge::queue::{link_changed, sleep_until_some};
+use crate::bridge::queue::sleep_until_some;
 
 /// With this many unconfirmed messages the broker is busy, and the sink sleeps for one timer tick.
 /// Confirms and new messages then pass through the route in batches instead of one by one.
@@ -79,6 +80,8 @@ pub(super) struct Session<'a> {
     completed: Vec<(DeliveryId, Outcome)>,
     /// Whether a queue has taken a message from this channel.
     has_routed: bool,
+    /// Whether a queue or binding that the route declared has been deleted.
+    must_redeclare: bool,
 }
 
 impl<'a> Session<'a> {
@@ -92,17 +95,13 @@ impl<'a> Session<'a> {
             unconfirmed: Vec::new(),
             completed: Vec::new(),
             has_routed: false,
+            must_redeclare: false,
         }
     }
 
     /// Publishes until the channel ends or the sink stops, and completes every delivery.
-    pub(super) async fn run(
-        mut self,
-        generation: u64,
-        stop: &CancellationToken,
-        drain: Duration,
-    ) -> End {
-        let end = match self.publish(generation, stop, drain).await {
+    pub(super) async fn run(mut self, stop: &CancellationToken, drain: Duration) -> End {
+        let end = match self.publish(stop, drain).await {
             Ok(()) => End::Stopped,
             Err(fault) => self.on_channel_end(fault).await,
         };
@@ -122,12 +121,7 @@ impl<'a> Session<'a> {
         end
     }
 
-    async fn publish(
-        &mut self,
-        generation: u64,
-        stop: &CancellationToken,
-        drain: Duration,
-    ) -> Result<(), Fault> {
+    async fn publish(&mut self, stop: &CancellationToken, drain: Duration) -> Result<(), Fault> {
         let mut stopped = pin!(stop.cancelled());
         let mut deadline = None;
         let mut is_blocked = false;
@@ -138,6 +132,13 @@ impl<'a> Session<'a> {
             }
             if let Some((_, fault)) = self.unconfirmed.first() {
                 return Err(fault.clone());
+            }
+            if !is_blocked && std::mem::take(&mut self.must_redeclare) {
+                let config = &self.sink.config;
+                let declared = config
+                    .topology
+                    .prepare_exchange(self.channel, &config.exchange);
+                stop.run_until_cancelled(declared).await.transpose()?;
             }
             if !is_blocked {
                 self.send_unsent();
@@ -150,9 +151,8 @@ impl<'a> Session<'a> {
             tokio::select! {
                 biased;
                 () = &mut stopped, if deadline.is_none() => deadline = Some(Instant::now() + drain),
-                changed = link_changed(&mut self.sink.link, generation) => {
-                    changed?;
-                    let state = self.sink.link.borrow().state.clone();
+                state = self.sink.connection.changed() => {
+                    let state = state?;
                     is_blocked = !matches!(state, ConnectionState::Connected);
                     self.sink.handle.set_state(state);
                 }
@@ -271,17 +271,20 @@ impl<'a> Session<'a> {
         let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
         let (outcome, reason) = match answer {
             Ok(Answer::Confirmed) => return self.on_confirmed(&message),
+            Ok(Answer::Unroutable) if self.sink.config.topology.binds(exchange, key) => {
+                let reason = format!(
+                    "the declared queue for routing key {key:?} of exchange {exchange:?} is \
+                     missing (basic.return); declaring it again"
+                );
+                self.must_redeclare = true;
+                (Outcome::Unavailable, reason)
+            }
             Ok(Answer::Unroutable) => {
                 let reason = format!(
                     "exchange {exchange:?} has no queue for routing key {key:?} (basic.return)"
                 );
                 self.sink.metrics.unroutable.add(1);
                 self.sink.pacing.on_confirmed(key);
-                // A routing key without a queue must not hold up the keys that have one.
-                if self.has_routed {
-                    let has_other_keys = !self.sink.config.route.topic.is_static();
-                    self.sink.handle.set_has_consumers(has_other_keys);
-                }
                 (Outcome::Dropped(DropCause::NoSubscriber), reason)
             }
             Ok(Answer::Refused) => {
@@ -289,9 +292,7 @@ impl<'a> Session<'a> {
                     "a queue of exchange {exchange:?} refused a message with routing key {key:?} \
                      (basic.nack); it may be full"
                 );
-                // A full queue holds the source back; its messages do not belong in the spool.
-                self.sink.handle.set_has_consumers(false);
-                (Outcome::Unavailable, reason)
+                (Outcome::Refused(Refusal::QueueFull), reason)
             }
             Err(Fault::Unsendable) => {
                 let reason = "the routing key or a header cannot be encoded in AMQP 0-9-1";
@@ -317,7 +318,7 @@ impl<'a> Session<'a> {
         let sink = &mut *self.sink;
         sink.pacing.on_confirmed(&message.routing_key);
         if !std::mem::replace(&mut self.has_routed, true) {
-            sink.backoff.reset();
+            sink.connection.backoff.reset();
             sink.metrics.set_problem(&sink.config.route.id, None);
         }
         if message.correlation_id.is_some() {

@@ -4,8 +4,11 @@
 //!        route is active           suspended, or stop           nothing left at the destination
 //!  Idle ----------------> Consuming ----------------> Finishing -------------------------------> close
 //!   ^                                                     |
-//!   '---- grace period over: cancel, requeue the rest ----'
+//!   '--- resumed for the grace period: cancel, requeue ---'
 //! ```
+//!
+//! A suspended source returns nothing while the destination still has one of its messages. The next
+//! consumer could overtake that message, and closing the channel would duplicate it.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -22,11 +25,12 @@ use tracing::debug;
 use weida_bridge::{Ack, AckAction, BoxFuture, ConnectionState, NoAnswer, Outcome};
 
 use super::Source;
-use crate::amqp091::{Acks, Answer, Channel, Consumer, Delivered, Fault};
+use crate::amqp091::{Acks, Answer, Channel, Consumer, Delivered, Fault, Value};
 use crate::bridge::queue::properties::{Spelling, of_error};
-use crate::bridge::queue::{link_changed, sleep_until_some};
+use crate::bridge::queue::sleep_until_some;
+use crate::bridge::stream::STREAM_OFFSET;
 
-/// How long a suspended source waits for messages at the destination before it returns the others.
+/// How long a resumed source waits for messages at the destination before it goes on without them.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a reply waits for the broker if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,8 +55,9 @@ enum Phase {
     /// There is no consumer.
     Idle,
     Consuming,
-    /// Waiting until the deadline for the messages that the destination already has.
-    Finishing(Instant),
+    /// Waiting for the messages that the destination already has. There is no deadline while the
+    /// route is suspended.
+    Finishing(Option<Instant>),
 }
 
 /// The reply address of a request.
@@ -100,7 +105,6 @@ impl<'a> Session<'a> {
     /// Runs until the channel has to be closed.
     pub(super) async fn run(
         &mut self,
-        generation: u64,
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<End, Fault> {
@@ -118,7 +122,7 @@ impl<'a> Session<'a> {
                 return Ok(end);
             }
             let deadline = match self.phase {
-                Phase::Finishing(deadline) => Some(deadline),
+                Phase::Finishing(deadline) => deadline,
                 Phase::Idle | Phase::Consuming => None,
             };
             let wants_deliveries = self.wants_deliveries();
@@ -129,7 +133,7 @@ impl<'a> Session<'a> {
                     is_stopping = true;
                     self.finish_within(drain);
                 }
-                changed = link_changed(&mut self.source.link, generation) => changed?,
+                changed = self.source.connection.changed() => drop(changed?),
                 () = self.source.handle.acks(&mut acks) => {
                     acks.drain(..).for_each(|ack| self.on_ack(ack));
                 }
@@ -153,8 +157,13 @@ impl<'a> Session<'a> {
         {
             self.finish_within(GRACE_PERIOD);
         }
-        if let Phase::Finishing(deadline) = self.phase {
-            let is_late = deadline <= Instant::now();
+        if let Phase::Finishing(deadline) = &mut self.phase {
+            let now = Instant::now();
+            if !is_stopping {
+                let resumed = deadline.unwrap_or(now + GRACE_PERIOD);
+                *deadline = (!self.source.should_release()).then_some(resumed);
+            }
+            let is_late = deadline.is_some_and(|deadline| deadline <= now);
             if is_stopping && (is_late || self.is_drained()) {
                 debug!(
                     remaining = self.source.handle.outstanding(),
@@ -186,7 +195,7 @@ impl<'a> Session<'a> {
 
     fn finish_within(&mut self, time: Duration) {
         self.source.handle.recall();
-        self.phase = Phase::Finishing(Instant::now() + time);
+        self.phase = Phase::Finishing(Some(Instant::now() + time));
     }
 
     fn is_finished(&self) -> bool {
@@ -211,6 +220,9 @@ impl<'a> Session<'a> {
     fn on_delivery(&mut self, Delivered { tag, mut message }: Delivered, now: Instant) {
         let source = &mut *self.source;
         self.unacked.delivered(tag);
+        if let Some(Value::I64(offset)) = message.properties.header(STREAM_OFFSET) {
+            source.position.on_delivery(tag, *offset);
+        }
         let is_request = source.config.route.is_request;
         let is_at_most_once = source.is_at_most_once();
         source.push(
@@ -219,7 +231,8 @@ impl<'a> Session<'a> {
             now,
         );
         if is_at_most_once {
-            source.backoff.reset();
+            source.connection.backoff.reset();
+            source.position.on_finished(tag);
             self.unacked.done(tag);
         }
         if is_request && let Some(reply_to) = message.properties.reply_to.take() {
@@ -237,7 +250,8 @@ impl<'a> Session<'a> {
     fn on_ack(&mut self, ack: Ack) {
         let is_final = ack.action != AckAction::Requeue || self.source.is_at_most_once();
         if is_final {
-            self.source.backoff.reset();
+            self.source.connection.backoff.reset();
+            self.source.position.on_finished(ack.tag);
         }
         if matches!(ack.outcome, Outcome::DeadLettered(_)) {
             self.source.metrics.dead_lettered.add(1);
