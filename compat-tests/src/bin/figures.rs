@@ -43,7 +43,8 @@ fn write(docs: &Path, benchmarks: &[String]) -> Result<(), Box<dyn Error>> {
         sections.push((name, figures));
     }
     let written = docs.join("benchmarks.md");
-    std::fs::write(&written, page(&sections))?;
+    let previous = std::fs::read_to_string(&written)?;
+    std::fs::write(&written, page(&previous, &sections))?;
     println!("wrote {}", written.display());
     Ok(())
 }

@@ -4,12 +4,21 @@ use std::fmt::Write as _;
 
 use super::{Aim, Better, Figure, Ratio, Role, Verdict, amount, median};
 
-/// The page for the figures of each benchmark.
+/// The sections of the page, in order.
+const SECTIONS: [&str; 6] = ["runtime", "mqtt", "zmq", "gateway", "routes", "amqp"];
+
+/// Returns the page with the figures of `benchmarks`. Other sections are copied from `previous`.
 #[must_use]
-pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
+pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
-    for (name, figures) in benchmarks {
-        section(&mut page, name, figures);
+    for name in SECTIONS {
+        if let Some((_, figures)) = benchmarks.iter().find(|(measured, _)| *measured == name) {
+            section(&mut page, name, figures);
+        } else if let Some(start) = previous.find(&format!("\n## {name}\n")) {
+            let rest = &previous[start..];
+            let end = rest[1..].find("\n## ").map_or(rest.len(), |end| end + 1);
+            page.push_str(&rest[..end]);
+        }
     }
     page
 }
@@ -25,8 +34,11 @@ rounds, and ratios show the lowest and highest round in parentheses. Higher is b
 lower for time and memory. A result within 3 % of its target counts as met. Absolute numbers apply
 only to the test machine, which also ran the clients and brokers.
 
+The `gateway` and `routes` benchmarks measure the gateway from `cargo build --release`. The `mqtt`
+and `amqp` benchmarks measure the static binary of the container image, which is built with LTO.
+
 To run a benchmark, pass its heading to `compat-tests/bench`, as in `compat-tests/bench mqtt`. Add
-`--case NAME` to run one row. `compat-tests/bench report` generates this page from the last full run
+`--case NAME` to run one row. `compat-tests/bench report` updates this page from the last full run
 of each benchmark. The [benchmark notes](benchmarks-notes.md) explain the missed targets.
 ";
 
@@ -52,10 +64,11 @@ broker with a path through the broker alone. The spill case writes to the spool 
 destination is down.
 ";
 
-const NATS: &str = "
-Routes to and from a NATS server, with 128 B payloads (64 B from MQTT). A stream is a JetStream
-stream. In `acknowledgements answered`, the server confirms each acknowledgement. The baseline is a
-loop that copies messages between the NATS and weida client libraries.
+const ROUTES: &str = "
+Processor time per message of the gateway or its peer, at full load with 64 B payloads. `no route`
+is the same gateway delivering directly from one MQTT client to another. nats-server's time includes
+delivery to the subscriber. mq-bridge 1.2.0 runs with the fastest of 1, 2 and 4 workers. Routes to a
+NATS subject are at-most-once.
 ";
 
 const AMQP: &str = "
@@ -70,7 +83,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "mqtt" => MQTT,
         "zmq" => ZMQ,
         "gateway" => GATEWAY,
-        "nats" => NATS,
+        "routes" => ROUTES,
         "amqp" => AMQP,
         _ => "",
     }

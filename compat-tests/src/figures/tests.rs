@@ -106,12 +106,26 @@ fn the_page_says_what_was_missed_and_where_it_was_measured() {
         at_most: None,
     };
     let missed = figure(Better::Higher, aim, samples(&[80.0], &[40.0], &[100.0]));
-    let page = page(&[("runtime", vec![missed])]);
+    let page = page("", &[("runtime", vec![missed])]);
     assert!(page.contains("| push 64 B |"), "{page}");
     assert!(page.contains("missed"), "{page}");
     for word in ["2 x a processor", "0123abc", "80 % (80 to 80)"] {
         assert!(page.contains(word), "no {word} in {page}");
     }
+}
+
+#[test]
+fn sections_that_were_not_measured_are_kept() {
+    let measured = |name, ours| {
+        let samples = samples(&[ours], &[40.0], &[]);
+        (name, vec![figure(Better::Higher, Aim::default(), samples)])
+    };
+    let [runtime, amqp] = [measured("runtime", 10.0), measured("amqp", 20.0)];
+    let previous = page("", &[runtime.clone(), measured("mqtt", 30.0), amqp.clone()]);
+    assert_eq!(
+        page(&previous, &[measured("mqtt", 50.0)]),
+        page("", &[runtime, measured("mqtt", 50.0), amqp])
+    );
 }
 
 #[test]

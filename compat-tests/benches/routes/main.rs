@@ -1,0 +1,48 @@
+//! Measures the processor time that a route uses per message, as a ratio to a peer in the same run.
+//!
+//! ```text
+//! compat-tests/bench routes [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! ```
+//!
+//! `--only ours|peer` runs one contender once.
+#![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
+#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../mqtt/client.rs"]
+mod client;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/gateway.rs"]
+mod gateway;
+#[path = "../shared/harness.rs"]
+mod harness;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/mosquitto.rs"]
+mod mosquitto;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/peers.rs"]
+mod peers;
+#[path = "../shared/program.rs"]
+mod program;
+
+mod brokers;
+mod listener;
+mod load;
+mod nats;
+mod plan;
+
+use harness::Options;
+
+fn main() -> Result<(), String> {
+    let options = Options::parse(std::env::args().skip(1))?;
+    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
+    let mut mq_bridge = brokers::MqBridge::default();
+    runtime.block_on(harness::run(
+        plan::CASES,
+        &options,
+        async |case, contender| {
+            let sample = plan::run(case.work, contender, options.length(), &mut mq_bridge);
+            Box::pin(sample).await
+        },
+    ))
+}
