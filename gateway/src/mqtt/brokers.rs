@@ -397,6 +397,13 @@ fn source(config: &Config, route: &RouteConfig, end: &BrokerEnd) -> Result<Broke
     };
     let filter = TopicFilter::parse(&wanted)
         .map_err(|error| at(&route.route.id, &format!("filter {wanted:?}: {error}")))?;
+    // A broker without a session cannot keep a message until the route has sent it.
+    let mut brokers = config.brokers.iter().filter_map(Broker::mqtt);
+    let source_route = match brokers.any(|broker| *broker.name == *end.broker && broker.clean_start)
+    {
+        true => route.route.clone(),
+        false => route.source_route(),
+    };
     Ok(BrokerSource {
         qos: end.qos,
         max_pending_replies: route.max_pending_replies,
@@ -404,7 +411,7 @@ fn source(config: &Config, route: &RouteConfig, end: &BrokerEnd) -> Result<Broke
             other.source_location.is(&route.sink_location)
                 && other.sink_location.is(&route.source_location)
         }),
-        ..BrokerSource::new(route.route.clone(), &end.broker, filter)
+        ..BrokerSource::new(source_route, &end.broker, filter)
     })
 }
 
@@ -418,5 +425,41 @@ fn sink(route: &RouteConfig, end: &BrokerEnd) -> BrokerSink {
         needs_subscriber: route.sets_on_unroutable
             && !matches!(route.from.foreign(), Some(ForeignEnd::Letters(_))),
         ..BrokerSink::new(route.sink_route(), &end.broker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::DeliveryClass::{AtLeastOnce, AtMostOnce};
+
+    use super::*;
+    use crate::config::{Input, load_for};
+
+    #[test]
+    fn broker_source_is_reliable_even_if_the_destination_is_not() {
+        for (broker_keys, route_keys, expected) in [
+            ("", "", AtLeastOnce),
+            ("", "delivery = 'at-most-once'", AtMostOnce),
+            ("mqtt = { clean_start = true }", "", AtMostOnce),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let text = format!(
+                "[gateway]\ndata_dir = '{}'\n\
+                 [[broker]]\nname = 'plant'\nprotocol = 'mqtt'\nurl = 'mqtt://127.0.0.1'\n\
+                 {broker_keys}\n\
+                 [[route]]\nname = 'r'\nfrom = {{ broker = 'plant', filter = 'a/#' }}\n\
+                 to = {{ broker = 'plant', topic = 'b', qos = 0 }}\n{route_keys}\n",
+                folder.path().display(),
+            );
+            let input = Input {
+                file: folder.path().join("gateway.toml"),
+                environment: std::iter::empty().collect(),
+                allow_overcommit: true,
+            };
+            std::fs::write(&input.file, text).unwrap();
+            let (config, _) = load_for(&input, crate::adapters::refused).unwrap();
+            let translated = translate(&config, GatewayId([1; 8])).unwrap();
+            assert_eq!(translated.sources[0].route.delivery, expected);
+        }
     }
 }

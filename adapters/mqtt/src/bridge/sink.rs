@@ -370,6 +370,10 @@ impl Sinks {
         }
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.sinks.is_empty()
+    }
+
     pub(super) const fn is_idle(&self) -> bool {
         self.batch.is_empty()
     }

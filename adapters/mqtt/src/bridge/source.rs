@@ -16,8 +16,8 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
-    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome, Reason,
-    RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
+    Ack, AckAction, AckTag, Claim, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
+    Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
 };
 
 use super::asking::{NEEDS_MQTT_5, Requester, Requests};
@@ -94,6 +94,8 @@ pub(super) struct Source {
     subscribes: bool,
     /// Whether the broker is acknowledged only after the route has finished with a message.
     holds_acks: bool,
+    /// Identifiers of removed subscriptions whose messages this route has its own copies of.
+    outlived: Vec<u32>,
     topics: TopicCache,
     headers: HeaderCache,
     flow: Flow,
@@ -112,6 +114,7 @@ impl Source {
             handle,
             subscribes,
             holds_acks: false,
+            outlived: Vec::new(),
             topics: TopicCache::default(),
             headers: HeaderCache::default(),
             flow: Flow::Flowing,
@@ -138,7 +141,13 @@ impl Source {
         self.handle.backlog() == 0 && self.handle.outstanding() == 0
     }
 
-    fn offer(&mut self, incoming: &Incoming<'_>, shared: &Shared, routed: &mut Routed) {
+    fn offer(
+        &mut self,
+        incoming: &Incoming<'_>,
+        shared: &Shared,
+        is_orphan: bool,
+        routed: &mut Routed,
+    ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         routed.disposition = routed.disposition.max(Disposition::Accepted);
         // In a two-way bridge, the retained message may be a stale copy from the other side.
@@ -163,7 +172,7 @@ impl Source {
             routed.dropped = true;
             return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
         }
-        self.push(tag, incoming, shared);
+        self.push(tag, incoming, shared, is_orphan);
         if tag.is_none() && self.flow == Flow::Flowing && self.backlog_reaches(BLOCK_AT) {
             let until = incoming.now + shared.max_block;
             self.flow = Flow::Blocking { until };
@@ -193,11 +202,17 @@ impl Source {
         }
         self.next_request += 1;
         self.requesters.insert(self.next_request, requester);
-        self.push(Some(self.next_request), incoming, shared);
+        self.push(Some(self.next_request), incoming, shared, false);
         Disposition::Accepted
     }
 
-    fn push(&mut self, tag: Option<AckTag>, incoming: &Incoming<'_>, shared: &Shared) {
+    fn push(
+        &mut self,
+        tag: Option<AckTag>,
+        incoming: &Incoming<'_>,
+        shared: &Shared,
+        is_orphan: bool,
+    ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         let topic = self.topics.get(&publish.topic);
         let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
@@ -226,6 +241,13 @@ impl Source {
         } else if let Err(error) = filled {
             let cause = DropCause::MetaTooLarge;
             self.handle.reject(tag, envelope, cause, error.to_string());
+        } else if is_orphan {
+            let reason = format!(
+                "the broker queued topic {:?} for a filter that no route has any more",
+                Claim(publish.topic.as_str()),
+            );
+            self.handle
+                .reject(tag, envelope, DropCause::BadName, reason);
         } else {
             self.handle.push(tag, envelope);
         }
@@ -376,6 +398,13 @@ impl Sources {
         }
     }
 
+    /// Sets, for each route's filter, the removed subscriptions that it existed beside.
+    pub(crate) fn set_outlived(&mut self, outlived: impl Fn(&TopicFilter) -> Vec<u32>) {
+        for source in &mut self.sources {
+            source.outlived = outlived(&source.config.filter);
+        }
+    }
+
     pub(super) fn set_state(&mut self, state: &ConnectionState) {
         for source in &mut self.sources {
             source.set_state(state.clone());
@@ -412,28 +441,45 @@ impl Sources {
     ///
     /// A broker may send one copy per matching subscription, so a copy goes to the routes of the
     /// subscriptions that it names. If it names a subscription that no route has any more, the
-    /// broker queued it before the routes were edited, and it goes to every route that matches.
+    /// broker queued it before the routes were edited. It then goes to every route that matches,
+    /// except those that were subscribed at the time and so have their own copy.
     fn find_routes(&mut self, publish: &Publish) {
         self.matches.clear();
         let ids = publish.properties.subscription_ids.as_slice();
         let is_match = |index: &usize| self.sources[*index].config.filter.matches(&publish.topic);
-        let mut is_known = true;
+        let matching = (0..self.sources.len()).filter(is_match);
         for id in ids {
+            let has_no_copy = |index: &usize| !self.sources[*index].outlived.contains(&id.get());
             match self.by_subscription.get(id) {
                 Some(routes) => self.matches.extend(routes.iter().copied().filter(is_match)),
-                None => is_known = false,
+                None => self.matches.extend(matching.clone().filter(has_no_copy)),
             }
         }
-        if ids.is_empty() {
-            let own = (0..self.sources.len()).filter(|index| self.sources[*index].subscribes);
-            self.matches.extend(own.filter(is_match));
-            is_known = !self.matches.is_empty();
+        if ids.len() > 1 {
+            self.matches.sort_unstable();
+            self.matches.dedup();
+        } else if ids.is_empty() {
+            let subscribes = |index: &usize| self.sources[*index].subscribes;
+            self.matches.extend(matching.clone().filter(subscribes));
+            if self.matches.is_empty() {
+                self.matches.extend(matching);
+            }
         }
-        if !is_known {
-            self.matches.clear();
-            self.matches
-                .extend((0..self.sources.len()).filter(is_match));
+    }
+
+    /// Returns the route that dead-letters a message of a removed subscription, unless a route has
+    /// its own copy. The newest filter is the most likely to have replaced that subscription.
+    fn keeper_of(&self, topic: &TopicName) -> Option<usize> {
+        if self.is_subscribed(topic) {
+            return None;
         }
+        let sources = self.sources.iter().enumerate();
+        let keepers = sources.filter(|(_, source)| {
+            let route = &source.config.route;
+            source.holds_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
+        });
+        let newest = keepers.min_by_key(|(_, source)| source.outlived.len());
+        newest.map(|(index, _)| index)
     }
 
     /// Adds a message to the backlog of every route that reads it.
@@ -441,9 +487,17 @@ impl Sources {
         self.find_routes(incoming.publish);
         self.shared.unsent_replies = unsent_replies;
         let mut routed = Routed::from(Disposition::Unmatched);
+        let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
+        if is_orphan && self.is_unused() {
+            // No route needs the broker's window, so the backlog can wait there for one.
+            return Disposition::Requeue.into();
+        }
+        if is_orphan {
+            self.matches.extend(self.keeper_of(&incoming.publish.topic));
+        }
         for &index in &self.matches {
             let source = &mut self.sources[index];
-            source.offer(incoming, &self.shared, &mut routed);
+            source.offer(incoming, &self.shared, is_orphan, &mut routed);
             if !std::mem::replace(&mut source.is_active, true) {
                 self.active.push(index);
             }
@@ -499,7 +553,12 @@ impl Sources {
     /// Returns whether the routes have room for the messages that were left at the broker.
     pub(crate) fn can_take_redeliveries(&self) -> bool {
         let mut sources = self.sources.iter();
-        !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
+        !self.is_unused() && !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
+    }
+
+    /// Returns whether the connection has no route that reads, and awaits no replies.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.sources.is_empty() && self.by_subscription.is_empty()
     }
 
     /// Returns whether no message or request is in progress.

@@ -287,14 +287,15 @@ pub(super) fn link<D: Dial>(
     let broker = Arc::new(broker);
     let client_id = client_id(&broker, number, stored);
     let routes = assign(config, &broker, number, stored);
-    // A session that has lost its own routes may still hold the backlog of another connection's.
+    // A session that has lost its own routes may still hold a backlog, of a removed route or of
+    // another connection's.
     let has_session = stored.is_some_and(|stored| {
         stored
             .client_ids(&broker.name)
             .any(|id| id == client_id.as_str())
     });
-    let keeps =
-        keeps(&routes.sources, &routes.sinks) || (has_session && keeps(&routes.other_sources, &[]));
+    let may_have_backlog = routes.sources.is_empty() || keeps(&routes.other_sources, &[]);
+    let keeps = keeps(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
     let requests = (GatewayId(config.gateway_id), number);
     let (ends, subscriptions) = BrokerEnds::new(fabric, &broker, metrics, requests, routes)?;
     Ok(Link {

@@ -105,7 +105,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             lower_qos: broker.qos_cap == QosCap::Lower,
         };
         let mut plan = Plan::new(Arc::clone(&memory.subscriptions), options, granted);
-        plan.open(&memory.connect(&granted, now));
+        memory.connect(&granted, now);
+        plan.open(&memory.filters.removed());
+        // No Local matters only to a connection that also publishes.
+        let can_replace = granted.shared && granted.subscription_ids;
+        if can_replace && !broker.no_local && !memory.ends.sinks.is_empty() {
+            plan.replace(memory.filters.replace_no_local());
+        }
         memory.try_again();
         memory.ends.opened(&granted);
         let waiter = Waiter::new(memory.record.keeper().journal());
@@ -307,7 +313,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
                 for filter in self.plan.on_unsuback(unsuback.packet_id) {
-                    self.memory.record.withdrawn(&filter);
+                    let no_local = self.memory.broker.no_local;
+                    self.memory.filters.unsubscribed(&filter, no_local);
                 }
                 self.requested_at = self.plan.is_waiting().then_some(self.now);
                 self.tell_standings();
@@ -345,7 +352,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
 
     /// Writes the requests whose turn has come, once it is written down what they leave at the broker.
     fn subscribe(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
-        let kept = self.memory.record.filters_kept;
+        let kept = self.memory.filters.synced();
         if self.is_kept(kept, cx) {
             self.request()?;
         }

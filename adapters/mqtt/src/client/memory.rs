@@ -11,6 +11,7 @@ use weida_bridge::{MessageId, Outcome, Reason, RouteId};
 use super::config::Broker;
 use super::echo::EchoWindow;
 use super::end::End;
+use super::filters::SessionFilters;
 use super::inbox::Inbox;
 use super::metrics::{BrokerMetrics, Ended};
 use super::plan::Subscriptions;
@@ -37,6 +38,7 @@ pub(super) struct Memory {
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) ends: BrokerEnds,
     pub(super) record: Record,
+    pub(super) filters: SessionFilters,
     /// Messages of QoS 1 and 2 toward the broker.
     pub(super) outbox: Outbox<Sent>,
     /// Messages that nobody but us would send again and that the broker refused for now. They stay written down.
@@ -71,6 +73,7 @@ impl Memory {
             subscriptions,
             ends,
             record: Record::default(),
+            filters: SessionFilters::default(),
             outbox: Outbox::default(),
             refused: Vec::new(),
             inbox: Inbox::default(),
@@ -87,14 +90,13 @@ impl Memory {
     /// Goes on where an earlier run of the process was, and writes down what happens from here on.
     pub(super) fn restore(&mut self, rows: BrokerRows, stored: Option<StoredSession>) {
         let keeper = rows.keeper();
+        self.record = Record::new(rows.keeper());
+        let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
+        self.filters = SessionFilters::restore(rows, filters);
         let Some(stored) = stored else {
             self.inbox = Inbox::new(keeper, Vec::new());
-            self.record = Record::new(Some(rows), Vec::new());
             return;
         };
-        let filters = stored.filters.iter();
-        let filters = filters.filter_map(|row| TopicFilter::parse(&row.filter).ok());
-        self.record = Record::new(Some(rows), filters.collect());
         let (received, unfinished) = (stored.received.len(), stored.copies.len());
         if received + unfinished > 0 {
             info!(
@@ -271,13 +273,13 @@ impl Memory {
         self.retained.is_receiving_set() && filters.any(|filter| filter.matches(topic))
     }
 
-    /// A connection opened: what is unfinished goes on there. Gives the filters that the broker's session should give up.
-    pub(super) fn connect(&mut self, granted: &Granted, now: Instant) -> Vec<TopicFilter> {
+    /// A connection opened: what is unfinished goes on there.
+    pub(super) fn connect(&mut self, granted: &Granted, now: Instant) {
         let present = granted.session_present;
         self.inbox.connect(present);
         self.echo.extend(now);
         self.resubscribed = match present && !granted.version.is_v5() && !self.broker.retain_sync {
-            true => self.record.filters().to_vec(),
+            true => self.filters.current().cloned().collect(),
             false => Vec::new(),
         };
         if !present {
@@ -303,8 +305,10 @@ impl Memory {
             self.retained.begin(now);
         }
         self.metrics.window(granted.send_window);
-        let wanted = self.subscriptions.filters();
-        self.record.subscribe(wanted, present)
+        let wanted: Vec<_> = self.subscriptions.filters().collect();
+        self.filters.update(&wanted, self.broker.no_local, present);
+        let outlived = |filter: &TopicFilter| self.filters.outlived(filter).to_vec();
+        self.ends.sources.set_outlived(outlived);
     }
 
     /// Messages that the broker refused for now go again.

@@ -30,6 +30,7 @@ mod dial;
 mod driver;
 mod echo;
 mod end;
+mod filters;
 mod greet;
 mod inbox;
 mod link;

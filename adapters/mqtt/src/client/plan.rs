@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::warn;
 use weida_bridge::store::key_hash;
 
 use crate::codec::{
@@ -81,7 +82,7 @@ impl Subscriptions {
     }
 
     /// Every filter, once.
-    pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> + Clone {
+    pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> {
         self.entries.iter().map(|entry| &entry.wanted.filter)
     }
 }
@@ -130,6 +131,20 @@ enum Ask {
     For(Vec<usize>),
     /// No more of these filters.
     Without(Vec<TopicFilter>),
+    /// The stand-in of this entry. See [`Replacement`].
+    StandIn(usize, TopicFilter),
+    /// This entry again, without its retained messages.
+    Again(usize),
+}
+
+/// A subscription to unsubscribe and subscribe again.
+///
+/// Meanwhile a shared subscription with the same identifier receives its messages, so that the
+/// change can duplicate a few of them but loses none.
+#[derive(Debug)]
+pub(super) struct Replacement {
+    pub(super) filter: TopicFilter,
+    pub(super) stand_in: TopicFilter,
 }
 
 /// A SUBACK that answers no request of ours, or with another number of codes than it had filters.
@@ -182,6 +197,17 @@ impl Plan {
             .extend(former.map(|filters| Ask::Without(filters.to_vec())));
     }
 
+    /// Replaces subscriptions, after the requests of [`open`](Self::open).
+    pub(super) fn replace(&mut self, replacements: Vec<Replacement>) {
+        for Replacement { filter, stand_in } in replacements {
+            let mut filters = self.subscriptions.filters();
+            let at = filters.position(|wanted| *wanted == filter);
+            if let Some(at) = at.filter(|at| self.impossible(*at).is_none()) {
+                self.backlog.push_back(Ask::StandIn(at, stand_in));
+            }
+        }
+    }
+
     /// What the broker has said that it will not do.
     fn impossible(&self, at: usize) -> Option<&'static str> {
         let Wanted { filter, .. } = &self.subscriptions.entries[at].wanted;
@@ -226,7 +252,15 @@ impl Plan {
         let packet_id = request_id(self.nth);
         self.nth = self.nth.wrapping_add(1);
         let packet = match &ask {
-            Ask::For(entries) => self.subscribe(packet_id, entries),
+            Ask::For(entries) => {
+                let filters = entries.iter().map(|at| {
+                    let filter = self.filter(*at).clone();
+                    (filter, self.subscribe_options(*at))
+                });
+                self.subscribe(packet_id, entries[0], filters.collect())
+            }
+            Ask::StandIn(at, stand_in) => self.resubscribe(packet_id, *at, stand_in),
+            Ask::Again(at) => self.resubscribe(packet_id, *at, self.filter(*at)),
             Ask::Without(filters) => Packet::Unsubscribe(Unsubscribe {
                 packet_id,
                 user_properties: UserProperties::default(),
@@ -237,21 +271,29 @@ impl Plan {
         Some(packet)
     }
 
-    fn subscribe(&self, packet_id: PacketId, entries: &[usize]) -> Packet {
-        let all = &self.subscriptions.entries;
-        let id = entries.first().map(|at| all[*at].id);
-        let filters = entries.iter().map(|at| {
-            let filter = all[*at].wanted.filter.clone();
-            (filter, self.subscribe_options(*at))
-        });
+    fn filter(&self, at: usize) -> &TopicFilter {
+        &self.subscriptions.entries[at].wanted.filter
+    }
+
+    fn subscribe(&self, packet_id: PacketId, at: usize, filters: SubscribeFilters) -> Packet {
+        let id = self.subscriptions.entries[at].id;
         Packet::Subscribe(Subscribe {
             packet_id,
             properties: SubscribeProperties {
-                subscription_id: id.filter(|_| self.granted.subscription_ids),
+                subscription_id: self.granted.subscription_ids.then_some(id),
                 ..SubscribeProperties::default()
             },
-            filters: SubscribeFilters::from_iter(filters),
+            filters,
         })
+    }
+
+    fn resubscribe(&self, packet_id: PacketId, at: usize, filter: &TopicFilter) -> Packet {
+        let options = SubscribeOptions {
+            retain_handling: RetainHandling::DoNotSend,
+            ..self.subscribe_options(at)
+        };
+        let filters = SubscribeFilters::from_iter([(filter.clone(), options)]);
+        self.subscribe(packet_id, at, filters)
     }
 
     fn subscribe_options(&self, at: usize) -> SubscribeOptions {
@@ -277,8 +319,14 @@ impl Plan {
     pub(super) fn on_suback(&mut self, suback: &Suback, now: Instant) -> Result<(), Misfit> {
         let mut requests = self.requests.iter();
         let at = requests.position(|(packet_id, _)| *packet_id == suback.packet_id);
-        let (_, Ask::For(entries)) = self.requests.swap_remove(at.ok_or(Misfit)?) else {
-            return Err(Misfit);
+        let entries = match self.requests.swap_remove(at.ok_or(Misfit)?).1 {
+            Ask::For(entries) => entries,
+            Ask::Again(at) => vec![at],
+            Ask::StandIn(at, stand_in) => {
+                self.on_stand_in(at, stand_in, suback);
+                return Ok(());
+            }
+            Ask::Without(_) => return Err(Misfit),
         };
         if entries.len() != suback.codes.len() {
             return Err(Misfit);
@@ -305,6 +353,23 @@ impl Plan {
             self.serve_anew();
         }
         Ok(())
+    }
+
+    fn on_stand_in(&mut self, at: usize, stand_in: TopicFilter, suback: &Suback) {
+        let filter = self.filter(at).clone();
+        let code = suback.codes.first();
+        let granted = code.and_then(|code| QoS::from_bits(code.code()));
+        if granted >= Some(self.subscribe_options(at).max_qos) {
+            let requests = [Ask::Without(vec![filter]), Ask::Again(at)];
+            self.backlog.extend(requests);
+        } else {
+            warn!(
+                filter = filter.as_str(),
+                "subscription may still have No Local; change mqtt.client_id if its route must \
+                 receive what other routes publish"
+            );
+        }
+        self.backlog.push_back(Ask::Without(vec![stand_in]));
     }
 
     /// Without identifiers a filter inside another one is served by it, as long as the broker grants that one; else it stands for

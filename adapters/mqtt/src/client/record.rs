@@ -12,22 +12,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::bridge::PendingDelivery;
-use crate::codec::{Publish, QoS, TopicFilter};
+use crate::codec::{Publish, QoS};
 use crate::router::Message;
 use crate::session::{Keeper, MessageCopy, Token};
-use crate::store::BrokerRows;
 
 /// Where a connector writes down what it promised to one broker. Without a store it writes nothing, and nothing waits.
 #[derive(Debug)]
 pub(super) struct Record {
     keeper: Keeper,
-    rows: Option<BrokerRows>,
-    /// Filters that our session at the broker may have.
-    filters: Vec<TopicFilter>,
-    /// Filters that no route has any more, until the broker confirms that they are unsubscribed.
-    former: Vec<TopicFilter>,
-    /// When the newest of them is kept.
-    pub(super) filters_kept: Token,
     /// The content of messages of which only the identifier is kept.
     nothing: Arc<Message>,
 }
@@ -77,67 +69,20 @@ impl Kept {
 
 impl Default for Record {
     fn default() -> Self {
-        Self::new(None, Vec::new())
+        Self::new(Keeper::default())
     }
 }
 
 impl Record {
-    /// `filters` are those that an earlier run subscribed.
-    pub(super) fn new(rows: Option<BrokerRows>, filters: Vec<TopicFilter>) -> Self {
+    pub(super) fn new(keeper: Keeper) -> Self {
         Self {
-            keeper: rows.as_ref().map(BrokerRows::keeper).unwrap_or_default(),
-            rows,
-            filters,
-            former: Vec::new(),
-            filters_kept: Token::KEPT,
+            keeper,
             nothing: Arc::new(Message::new(Publish::default(), Instant::now())),
         }
     }
 
     pub(super) const fn keeper(&self) -> &Keeper {
         &self.keeper
-    }
-
-    /// Returns the filters that earlier connections subscribed to.
-    pub(super) fn filters(&self) -> &[TopicFilter] {
-        &self.filters
-    }
-
-    /// Notes what is about to be subscribed, and gives the filters that the broker's session has from former times.
-    pub(super) fn subscribe<'a>(
-        &mut self,
-        wanted: impl Iterator<Item = &'a TopicFilter> + Clone,
-        session_present: bool,
-    ) -> Vec<TopicFilter> {
-        let unwanted = |filter: &TopicFilter| !wanted.clone().any(|it| it == filter);
-        self.former.retain(unwanted);
-        self.former
-            .extend(self.filters.extract_if(.., |filter| unwanted(filter)));
-        let former = self.former.clone();
-        for filter in wanted {
-            if !self.filters.contains(filter) {
-                self.filters.push(filter.clone());
-                if let Some(rows) = &self.rows {
-                    self.filters_kept = rows.asked(filter);
-                }
-            }
-        }
-        if session_present {
-            // Until the broker says that they are gone, they stay written down.
-            return former;
-        }
-        former.iter().for_each(|filter| self.withdrawn(filter));
-        Vec::new()
-    }
-
-    /// The broker's session does not have the filter any more, unless it is asked for again.
-    pub(super) fn withdrawn(&mut self, filter: &TopicFilter) {
-        self.former.retain(|former| former != filter);
-        if let Some(rows) = &self.rows
-            && !self.filters.contains(filter)
-        {
-            rows.withdrawn(filter);
-        }
     }
 
     /// Writes down a message of QoS 1 or 2 that goes out under number `seq`. `only_here`: nobody else would send it again.

@@ -14,7 +14,7 @@ use super::keys::{self, Lane, StoredKey};
 use super::load::{Stored, StoredSession};
 use super::rows::{FilterRow, SessionRow, seal};
 use super::writer::{For, Writer};
-use crate::codec::{SubscribeOptions, TopicFilter};
+use crate::codec::TopicFilter;
 use crate::session::{Journal, Keeper, Token};
 
 /// Stands where a client's principal does. No login is spelled like it.
@@ -148,11 +148,10 @@ impl BrokerRows {
         self.writer.put(key, Some(value), For::Sessions, false);
     }
 
-    /// A filter is about to be subscribed; SUBSCRIBE waits for it.
-    pub(crate) fn asked(&self, filter: &TopicFilter) -> Token {
-        let key = keys::filter(self.key, filter.as_bytes());
-        let row = FilterRow::new(filter.as_str(), SubscribeOptions::default(), None);
-        let value = seal(&key, &row);
+    /// Writes the row of a subscription. SUBSCRIBE and UNSUBSCRIBE wait for it.
+    pub(crate) fn put_filter(&self, row: &FilterRow) -> Token {
+        let key = keys::filter(self.key, row.filter.as_bytes());
+        let value = seal(&key, row);
         self.writer.put(key, Some(value), For::Sessions, false)
     }
 

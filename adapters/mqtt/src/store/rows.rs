@@ -80,6 +80,12 @@ pub struct FilterRow {
     /// Subscription Identifier.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u32>,
+    /// At a broker: identifiers of the subscriptions that were removed while this one existed.
+    #[serde(rename = "l", default, skip_serializing_if = "Vec::is_empty")]
+    pub outlived: Vec<u32>,
+    /// At a broker: no route has the filter any more, and it is about to be unsubscribed.
+    #[serde(rename = "r", default, skip_serializing_if = "is_false")]
+    pub removed: bool,
 }
 
 impl FilterRow {
@@ -93,6 +99,8 @@ impl FilterRow {
                 | u8::from(options.retain_as_published) << 3
                 | (options.retain_handling as u8) << 4,
             id: id.map(SubscriptionId::get),
+            outlived: Vec::new(),
+            removed: false,
         }
     }
 

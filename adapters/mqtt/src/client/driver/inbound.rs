@@ -107,7 +107,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         if routed.dropped || routed.disposition == Disposition::Requeue {
             memory.retained.forget(publish);
         }
-        if routed.disposition == Disposition::Unmatched {
+        if routed.disposition == Disposition::Requeue && memory.ends.sources.is_unused() {
+            if self.unmatched == 0 {
+                warn!("the broker holds messages for a removed route; they stay there");
+            }
+            self.unmatched += 1;
+        } else if routed.disposition == Disposition::Unmatched {
             self.unmatched += 1;
             if self.unmatched.is_power_of_two() {
                 let (topic, count) = (publish.topic.as_str(), self.unmatched);

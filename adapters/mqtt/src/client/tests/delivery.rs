@@ -1,13 +1,17 @@
 //! The rules of `docs/delivery.md`, with routes that retry, spool and dead-letter.
 
 use weida_bridge::engine::DeadLetterTarget;
+use weida_bridge::memory::IngressProbe;
 use weida_bridge::{DropCause, Outcome, SinkHandle};
 
 use super::super::config::VersionChoice;
 use super::super::plan::subscription_id;
 use super::peer::id;
 use super::*;
-use crate::codec::{Ack, Packet, Publish, QoS, ReasonCode, SubscriptionId, Utf8Bytes};
+use crate::codec::{
+    Ack, Packet, Publish, QoS, ReasonCode, SubscribeOptions, SubscriptionId, Utf8Bytes,
+};
+use crate::store::rows::FilterRow;
 
 fn puback(packet_id: u16) -> Option<Packet> {
     Some(Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success)))
@@ -245,15 +249,148 @@ async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
         assert_eq!(peer.next().await, puback(packet_id));
         assert_eq!((wide.seen(), alarms.seen()), seen);
     }
-    peer.write(&queued("gone", id_of("gone"), 4)).await;
-    let unmatched = Ack::new(id(4), ReasonCode::NoMatchingSubscribers);
-    assert_eq!(peer.next().await, Some(Packet::PubAck(unmatched)));
-    let result = crate::metrics::PublishResult::NoSubscriber;
-    assert_eq!(
-        world.metrics.published_in(QoS::AtLeastOnce, result).get(),
-        1
-    );
     world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_route_gets_a_backlog_once_across_configuration_changes() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let both = ["p/7/#", "p/+/t"];
+    // The routes, the subscriptions that the broker has queued a copy for, and what arrives.
+    for (routes, backlog, expected) in [
+        (&[("a", "p/7/#"), ("b", "p/+/t")][..], both, &[1, 1][..]),
+        // Reordered and renamed.
+        (&[("c", "p/+/t"), ("a", "p/7/#")], both, &[1, 1]),
+        // Edited, restarted, and edited again before the backlog is gone.
+        (&[("c", "p/+/+"), ("a", "p/7/#")], both, &[1, 1]),
+        (&[("c", "p/+/+"), ("a", "p/7/#")], both, &[1, 1]),
+        (&[("c", "p/#"), ("a", "p/7/#")], both, &[1, 1]),
+        // Removed and added again.
+        (&[("a", "p/7/#")], ["p/7/#", "p/#"], &[1]),
+        (&[("a", "p/7/#"), ("c", "p/#")], ["p/7/#", "p/#"], &[1, 1]),
+    ] {
+        let fabric = MemoryFabric::new();
+        let (mut probes, mut sources) = (Vec::new(), Vec::new());
+        for (name, filter) in routes {
+            probes.push(fabric.add_ingress(name, Outcome::Receipt));
+            sources.push(source(name, filter, 1));
+        }
+        let mut world = World::start_on(&store, broker(), fabric, sources, Vec::new()).await;
+        let mut peer = world.connected(true).await;
+        for (packet_id, filter) in (1..).zip(backlog) {
+            peer.write(&queued("p/7/t", id_of(filter), packet_id)).await;
+        }
+        // No UNSUBSCRIBE is answered, as if the process were killed first.
+        while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
+        let seen: Vec<_> = probes.iter().map(IngressProbe::seen).collect();
+        assert_eq!(seen, expected, "{routes:?}");
+        world.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
+    for version in [VersionChoice::V5, VersionChoice::V311] {
+        let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+        // The filters, and which route gets a message for `plant/#` and dead-letters it.
+        for (filters, expected) in [
+            (&["other", "plant/#"][..], &[(0, 0), (1, 0)][..]),
+            (&["other", "plnat/#"], &[(0, 0), (1, 1)]),
+            (&["other"], &[(1, 1)]),
+            (&[], &[]),
+        ] {
+            let fabric = MemoryFabric::new();
+            fabric.keep_letters();
+            let mut sources = Vec::new();
+            for filter in filters {
+                fabric.add_ingress(filter, Outcome::Receipt);
+                sources.push(source(filter, filter, 1));
+            }
+            let broker = Broker {
+                version,
+                ..broker()
+            };
+            let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
+            let mut peer = world.connected(true).await;
+            assert!(!peer.connect.as_ref().unwrap().clean_start);
+            peer.write(&match version {
+                VersionChoice::V5 => queued("plant/7", id_of("plant/#"), 1),
+                _ => Packet::Publish(peer::publish("plant/7", "x", QoS::AtLeastOnce, 1)),
+            })
+            .await;
+            let mut is_acknowledged = false;
+            while let Ok(packet) = timeout(Duration::from_secs(15), peer.next()).await {
+                match packet.unwrap() {
+                    Packet::Unsubscribe(unsubscribe) => peer.unsuback(&unsubscribe).await,
+                    packet => {
+                        assert_eq!(Some(packet), puback(1));
+                        is_acknowledged = true;
+                    }
+                }
+            }
+            assert_eq!(is_acknowledged, !filters.is_empty());
+            let counters = filters.iter().map(|route| world.fabric.counters(route));
+            let counters = counters.map(|row| (row.received, row.dead_lettered.total()));
+            assert_eq!(counters.collect::<Vec<_>>(), expected, "{filters:?}");
+            world.kill().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let mut stored = Stored::load(Arc::clone(&store) as Arc<dyn Store>)
+        .await
+        .unwrap()
+        .take_brokers();
+    let (rows, _) = stored.session("b", "gw");
+    rows.lives("b", "gw");
+    // As version 0.2 wrote it.
+    rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
+    let stop = CancellationToken::new();
+    let writing = stored.writer.run(Bodies::default(), stop);
+    assert!(timeout(Duration::from_secs(1), writing).await.is_err());
+
+    let replaced = ["+a/#", "+shared", "-a/#", "+a/#", "-shared"];
+    for (no_local, expected) in [
+        (false, &replaced[..]),
+        (false, &["+a/#"]),
+        (true, &["+a/#"]),
+        (false, &replaced),
+    ] {
+        let fabric = MemoryFabric::new();
+        fabric.add_ingress("in", Outcome::Receipt);
+        let _out = fabric.add_egress("out", 8);
+        let broker = Broker {
+            no_local,
+            ..broker()
+        };
+        let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
+        let mut world = World::start_on(&store, broker, fabric, sources, sinks).await;
+        let mut peer = world.connected(true).await;
+        let mut requests = Vec::new();
+        while let Ok(packet) = timeout(Duration::from_secs(1), peer.next_raw()).await {
+            let (sign, filter) = match packet.unwrap() {
+                Packet::Subscribe(subscribe) => {
+                    assert_eq!(subscribe.properties.subscription_id, Some(id_of("a/#")));
+                    peer.suback(&subscribe, vec![ReasonCode::GrantedQos1]).await;
+                    ('+', subscribe.filters.iter().next().unwrap().filter)
+                }
+                Packet::Unsubscribe(unsubscribe) => {
+                    peer.unsuback(&unsubscribe).await;
+                    ('-', unsubscribe.filters.iter().next().unwrap())
+                }
+                other => panic!("{other:?}"),
+            };
+            let filter = filter.unwrap();
+            let name = filter.share_name().map_or(filter.as_str(), |_| "shared");
+            requests.push(format!("{sign}{name}"));
+        }
+        assert_eq!(requests, expected);
+        assert_eq!(world.fabric.state_of("in"), CONNECTED);
+        world.kill().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

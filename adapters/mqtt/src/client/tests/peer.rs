@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::codec::{
     Ack, AckProperties, Connack, Connect, Decoded, Decoder, Encoder, Limits, Packet, PacketId,
-    Publish, QoS, ReasonCode, Suback, Subscribe, TopicName, Version,
+    Publish, QoS, ReasonCode, Suback, Subscribe, TopicName, Unsuback, Unsubscribe, Version,
 };
 
 /// A scripted broker.
@@ -74,7 +74,7 @@ impl Peer {
     }
 
     /// The next packet; `None` at the end of the stream.
-    async fn next_raw(&mut self) -> Option<Packet> {
+    pub(super) async fn next_raw(&mut self) -> Option<Packet> {
         loop {
             match self.decoder.decode(&mut self.read).unwrap() {
                 Decoded::Packet(packet) => return Some(packet),
@@ -114,6 +114,20 @@ impl Peer {
             codes,
         };
         self.write(&Packet::Suback(suback)).await;
+    }
+
+    pub(super) async fn unsuback(&mut self, unsubscribe: &Unsubscribe) {
+        let count = if self.version.is_v5() {
+            unsubscribe.filters.iter().count()
+        } else {
+            0
+        };
+        let unsuback = Unsuback {
+            packet_id: unsubscribe.packet_id,
+            properties: AckProperties::default(),
+            codes: vec![ReasonCode::Success; count],
+        };
+        self.write(&Packet::Unsuback(unsuback)).await;
     }
 
     /// The next SUBSCRIBE, without an answer.

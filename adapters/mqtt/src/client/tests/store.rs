@@ -187,12 +187,7 @@ async fn mqtt_13_9_former_filters_are_unsubscribed() {
             let given_up = unsubscribe.filters.iter().map(|it| it.unwrap());
             let given_up: Vec<_> = given_up.map(|it| it.as_str().to_owned()).collect();
             assert_eq!(given_up, [former]);
-            peer.write(&Packet::Unsuback(crate::codec::Unsuback {
-                packet_id: unsubscribe.packet_id,
-                properties: crate::codec::AckProperties::default(),
-                codes: vec![ReasonCode::Success],
-            }))
-            .await;
+            peer.unsuback(&unsubscribe).await;
         }
         peer.settle().await;
         assert_eq!(peer.subscribes.len(), 2);

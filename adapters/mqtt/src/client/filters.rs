@@ -1,0 +1,191 @@
+//! The subscriptions that our session has at a broker, across connections and restarts.
+
+use std::hash::{BuildHasher, RandomState};
+
+use super::plan::{Replacement, subscription_id};
+use crate::codec::{SubscribeOptions, TopicFilter};
+use crate::session::Token;
+use crate::store::BrokerRows;
+use crate::store::rows::FilterRow;
+
+/// The most removed subscriptions that a filter remembers. Forgetting one can cause duplicates.
+const MAX_OUTLIVED: usize = 64;
+
+/// The filters that the broker's session may have. Without a store, they last until the next start.
+#[derive(Debug, Default)]
+pub(super) struct SessionFilters {
+    filters: Vec<SessionFilter>,
+    rows: Option<BrokerRows>,
+    /// The store write that SUBSCRIBE and UNSUBSCRIBE wait for.
+    synced: Token,
+    /// Whether this run has tried to turn No Local off. A broker may disconnect over the attempt.
+    has_replaced: bool,
+}
+
+#[derive(Debug)]
+struct SessionFilter {
+    filter: TopicFilter,
+    /// Whether the subscription may have been created with No Local.
+    no_local: bool,
+    /// Identifiers of the subscriptions that were removed while this one existed, oldest first.
+    outlived: Vec<u32>,
+    /// Whether no route has the filter, and the broker has yet to confirm the UNSUBSCRIBE.
+    removed: bool,
+}
+
+impl SessionFilter {
+    const fn new(filter: TopicFilter, no_local: bool) -> Self {
+        Self {
+            filter,
+            no_local,
+            outlived: Vec::new(),
+            removed: false,
+        }
+    }
+
+    fn write(&self, rows: Option<&BrokerRows>) -> Token {
+        let options = SubscribeOptions {
+            no_local: self.no_local,
+            ..SubscribeOptions::default()
+        };
+        let id = subscription_id(&self.filter);
+        rows.map_or(Token::KEPT, |rows| {
+            rows.put_filter(&FilterRow {
+                outlived: self.outlived.clone(),
+                removed: self.removed,
+                ..FilterRow::new(self.filter.as_str(), options, Some(id))
+            })
+        })
+    }
+}
+
+impl SessionFilters {
+    /// Continues with the filters that an earlier run stored.
+    pub(super) fn restore(rows: BrokerRows, stored: &[FilterRow]) -> Self {
+        let filters = stored.iter().filter_map(|row| {
+            Some(SessionFilter {
+                filter: TopicFilter::parse(&row.filter).ok()?,
+                // Version 0.2 set No Local, and stored neither options nor identifier.
+                no_local: row.id.is_none() || row.options().is_some_and(|options| options.no_local),
+                outlived: row.outlived.clone(),
+                removed: row.removed,
+            })
+        });
+        Self {
+            filters: filters.collect(),
+            rows: Some(rows),
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn synced(&self) -> Token {
+        self.synced
+    }
+
+    /// Returns the filters that routes read.
+    pub(super) fn current(&self) -> impl Iterator<Item = &TopicFilter> {
+        let current = self.filters.iter().filter(|entry| !entry.removed);
+        current.map(|entry| &entry.filter)
+    }
+
+    /// Returns the filters to unsubscribe.
+    pub(super) fn removed(&self) -> Vec<TopicFilter> {
+        let removed = self.filters.iter().filter(|entry| entry.removed);
+        removed.map(|entry| entry.filter.clone()).collect()
+    }
+
+    /// Returns the identifiers of the removed subscriptions that `filter` existed beside. It has
+    /// its own copies of the messages that the broker queued for them.
+    pub(super) fn outlived(&self, filter: &TopicFilter) -> &[u32] {
+        let entry = self.filters.iter().find(|entry| entry.filter == *filter);
+        entry.map_or(&[], |entry| &entry.outlived)
+    }
+
+    /// Records the filters that a new connection subscribes to.
+    pub(super) fn update(&mut self, wanted: &[&TopicFilter], no_local: bool, has_session: bool) {
+        let rows = self.rows.as_ref();
+        if !has_session {
+            for entry in std::mem::take(&mut self.filters) {
+                if let Some(rows) = rows {
+                    rows.withdrawn(&entry.filter);
+                }
+            }
+        }
+        // Removals are written first. After a crash, a filter that replaced another must not appear
+        // to have existed beside it.
+        let mut removed = Vec::new();
+        for entry in &mut self.filters {
+            if !entry.removed && !wanted.contains(&&entry.filter) {
+                (entry.removed, entry.outlived) = (true, Vec::new());
+                removed.push(subscription_id(&entry.filter).get());
+                self.synced = entry.write(rows);
+            }
+        }
+        for &filter in wanted {
+            let mut known = self.filters.iter_mut();
+            let Some(entry) = known.find(|entry| entry.filter == *filter) else {
+                let entry = SessionFilter::new(filter.clone(), no_local);
+                self.synced = entry.write(rows);
+                self.filters.push(entry);
+                continue;
+            };
+            if !entry.removed && removed.is_empty() && (entry.no_local || !no_local) {
+                continue;
+            }
+            entry.no_local |= no_local;
+            if !std::mem::take(&mut entry.removed) {
+                entry.outlived.extend(&removed);
+                let excess = entry.outlived.len().saturating_sub(MAX_OUTLIVED);
+                entry.outlived.drain(..excess);
+            }
+            self.synced = entry.write(rows);
+        }
+    }
+
+    /// Returns the subscriptions to create again because they may have No Local. Mosquitto 2.0
+    /// keeps that option when a filter is subscribed a second time.
+    pub(super) fn replace_no_local(&mut self) -> Vec<Replacement> {
+        if std::mem::replace(&mut self.has_replaced, true) {
+            return Vec::new();
+        }
+        // No other client may share the stand-in's messages.
+        let group = RandomState::new().hash_one("weida");
+        let stale = self.filters.iter().filter(|entry| entry.no_local);
+        let replacements: Vec<_> = stale
+            .filter(|entry| !entry.removed && !entry.filter.is_shared())
+            .filter_map(|SessionFilter { filter, .. }| {
+                let stand_in = format!("$share/weida-{group:x}/{}", filter.as_str());
+                Some(Replacement {
+                    filter: filter.clone(),
+                    stand_in: TopicFilter::parse(&stand_in).ok()?,
+                })
+            })
+            .collect();
+        for replacement in &replacements {
+            let entry = SessionFilter {
+                removed: true,
+                ..SessionFilter::new(replacement.stand_in.clone(), false)
+            };
+            self.synced = entry.write(self.rows.as_ref());
+            self.filters.push(entry);
+        }
+        replacements
+    }
+
+    /// Records an UNSUBACK. A filter that routes still read is subscribed again with `no_local`.
+    pub(super) fn unsubscribed(&mut self, filter: &TopicFilter, no_local: bool) {
+        let mut filters = self.filters.iter();
+        let Some(index) = filters.position(|entry| entry.filter == *filter) else {
+            return;
+        };
+        let (entry, rows) = (&mut self.filters[index], self.rows.as_ref());
+        if entry.removed {
+            self.filters.remove(index);
+            if let Some(rows) = rows {
+                rows.withdrawn(filter);
+            }
+        } else if std::mem::replace(&mut entry.no_local, no_local) != no_local {
+            self.synced = entry.write(rows);
+        }
+    }
+}
