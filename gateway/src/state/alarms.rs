@@ -1,6 +1,6 @@
 //! What an operator should look at: found once a second, told when it begins and when it is over. [gateway 5, 14]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -13,8 +13,8 @@ use weida_bridge::RouteId;
 use weida_bridge::metrics::{RefusedCause, RouteState};
 use weida_bridge::pressure::Level;
 
-use super::State;
 use super::machine::near_file_limit;
+use super::{AdapterSample, State, Value};
 use crate::kept::RouteStorage;
 
 /// A state that lasts so long is worth an alarm.
@@ -25,6 +25,8 @@ const CLOCK_STEP: Duration = Duration::from_secs(60);
 const STEP_STANDS: Duration = Duration::from_mins(10);
 /// How long an eviction of dead letters remains an alarm.
 const EVICTION_STANDS: Duration = Duration::from_secs(3600);
+/// How long a message that an MQTT subscriber missed remains an alarm.
+const MISS_STANDS: Duration = Duration::from_mins(10);
 /// Alarms remembered.
 const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
@@ -70,6 +72,8 @@ pub(super) struct Alarms {
     clocks: Option<(Instant, SystemTime)>,
     /// When the wall clock last stepped, and how far.
     step: Option<(Instant, Duration)>,
+    /// Per listener, the QoS 1 and 2 messages that subscribers missed, and when the last one was.
+    missed: BTreeMap<String, (u64, Instant)>,
 }
 
 impl Alarms {
@@ -77,11 +81,37 @@ impl Alarms {
         let mut found = find(state, stuck, now);
         // Not `now`, which is when this look was due: a process that was held up has seen no step.
         found.extend(self.clock_step(Instant::now(), SystemTime::now()));
+        found.extend(self.missed_messages(&state.adapter_samples(), now));
         if self.damages.as_ref().is_some_and(|count| count() > 0) {
             let message = "the store was damaged; unreadable data was quarantined";
             found.push(alarm("store_repaired", "store", message.to_owned()));
         }
         self.tell(state, found);
+    }
+
+    fn missed_messages(&mut self, samples: &[AdapterSample], now: Instant) -> Vec<Alarm> {
+        let mut totals = BTreeMap::<&str, u64>::new();
+        for sample in samples {
+            let label = |key| sample.labels.iter().find(|(name, _)| *name == key);
+            if sample.name.ends_with("mqtt_queue_dropped_total")
+                && let Value::Counter(count @ 1..) = sample.value
+                && label("policy").is_some_and(|(_, policy)| !policy.starts_with("qos0"))
+                && let Some((_, listener)) = label("listener")
+            {
+                *totals.entry(listener).or_default() += count;
+            }
+        }
+        let alarms = totals.into_iter().filter_map(|(listener, total)| {
+            let last = self.missed.entry(listener.to_owned()).or_insert((0, now));
+            if last.0 != total {
+                *last = (total, now);
+            }
+            let message = "an MQTT subscriber missed messages because its queue was full; \
+                           see mqtt.queue_messages";
+            (now < last.1 + MISS_STANDS)
+                .then(|| alarm("subscriber_queue_full", listener, message.to_owned()))
+        });
+        alarms.collect()
     }
 
     fn clock_step(&mut self, now: Instant, wall: SystemTime) -> Option<Alarm> {
@@ -220,8 +250,8 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
     }
     for (name, messages) in state.orphaned_spools() {
         let message = format!(
-            "the spool holds {messages} messages for a route that is not configured; \
-             add a route with this name to send them"
+            "the store holds {messages} spooled messages or dead letters of a route that is not \
+             configured; add a route with this name to send or discard them"
         );
         found.push(alarm("spool_orphaned", &name, message));
     }
@@ -270,6 +300,27 @@ mod tests {
         assert_eq!(recent[0].alarm.message, "certificate has expired");
         assert!(recent.iter().all(|it| it.until.is_some()));
         assert_eq!((0..300).map(|it| look(it % 2)).max(), Some(MAX_RECENT));
+    }
+
+    #[test]
+    fn messages_that_a_subscriber_misses_are_an_alarm_for_a_while() {
+        let (mut alarms, start) = (Alarms::default(), Instant::now());
+        for (policy, count, minutes, expected) in [
+            ("qos0-away", 5, 0, 0),
+            ("drop-newest", 0, 0, 0),
+            ("drop-newest", 3, 1, 1),
+            ("drop-newest", 3, 10, 1),
+            ("drop-newest", 3, 11, 0),
+            ("drop-newest", 4, 12, 1),
+        ] {
+            let sample = AdapterSample {
+                name: "weida_gateway_mqtt_queue_dropped_total".into(),
+                labels: vec![("listener", "devices".into()), ("policy", policy.into())],
+                value: Value::Counter(count),
+            };
+            let found = alarms.missed_messages(&[sample], start + Duration::from_mins(minutes));
+            assert_eq!(found.len(), expected, "{policy} {count} {minutes}");
+        }
     }
 
     #[test]

@@ -2,21 +2,22 @@
 //!
 //! A message is published to the listener group like that of a client. It completes when no
 //! responsive subscriber delays it any more and its copies are in the session store;
-//! [`Copies::outcome`] gives the result. If only a stalled subscriber has the message and there are
-//! other subscribers, the message is turned back as unavailable so that it does not occupy the
-//! route. The stalled subscriber keeps its copy and gets no second one.
+//! [`Copies::outcome`] gives the result. If a slow or stalled subscriber delays a message and there
+//! are other subscribers, the message is turned back as unavailable so that it does not occupy the
+//! route. That subscriber keeps its copy and gets no second one.
 
 mod copies;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
@@ -39,6 +40,10 @@ use crate::session::{Journal, Token, Waiter, Wakes};
 const BATCH: usize = 256;
 /// The most batches published before other tasks get their turn.
 const ROUNDS: usize = 4;
+/// How long a slow subscriber may keep a message in flight.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
+/// The interval of the check for such messages.
+const OVERDUE_CHECK: Duration = Duration::from_millis(500);
 /// The number of overdue messages above which the resolved ones are forgotten.
 const MAX_OVERDUE: usize = 16_384;
 /// The least time between two warnings about dropped copies.
@@ -69,8 +74,9 @@ pub(crate) struct Egress {
     /// Delivered messages that wait for the session store.
     unsynced: VecDeque<(Token, DeliveryId, Outcome)>,
     completed: Vec<(DeliveryId, Outcome)>,
-    /// Messages that were turned back while a stalled subscriber has a copy.
-    overdue: FxHashMap<MessageId, Arc<Settlement>>,
+    /// Messages that were turned back while a slow or stalled subscriber has a copy.
+    overdue: FxHashMap<MessageId, Overdue>,
+    overdue_check: Option<Pin<Box<Sleep>>>,
     requests: FuturesUnordered<BoxFuture<'static, (DeliveryId, Outcome)>>,
     /// Keys that were turned back in this round, and why. Their later messages must not overtake.
     blocked_keys: FxHashMap<u64, Reason>,
@@ -89,6 +95,18 @@ struct Published {
     settlement: Option<Arc<Settlement>>,
     /// The position at which the store has all its copies.
     synced: Token,
+    at: Instant,
+}
+
+/// What is kept of a [`Published`] message until the route retries it.
+#[derive(Debug)]
+struct Overdue {
+    copies: Copies,
+    settlement: Arc<Settlement>,
+    synced: Token,
+    /// The newest message of the same key that was turned back with it. The key waits for that one
+    /// without interruption, so that the route can move its other messages out of the way.
+    newest: Arc<Settlement>,
 }
 
 impl Published {
@@ -133,6 +151,7 @@ impl Egress {
             unsynced: VecDeque::new(),
             completed: Vec::new(),
             overdue: FxHashMap::default(),
+            overdue_check: None,
             requests: FuturesUnordered::new(),
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
@@ -171,6 +190,7 @@ impl Egress {
         let mut should_yield = false;
         for round in 0.. {
             self.poll_in_flight(cx);
+            self.poll_overdue(cx);
             if should_yield || round == ROUNDS {
                 break;
             }
@@ -230,6 +250,73 @@ impl Egress {
         self.sink.complete(self.completed.drain(..));
     }
 
+    /// Checks for overdue messages for as long as any message waits for a subscriber.
+    fn poll_overdue(&mut self, cx: &mut Context<'_>) {
+        while !self.awaited.is_empty() {
+            let start = || Box::pin(sleep(OVERDUE_CHECK));
+            let check = self.overdue_check.get_or_insert_with(start);
+            if check.as_mut().poll(cx).is_pending() {
+                return;
+            }
+            self.overdue_check = None;
+            if self.destination.router.has_several_subscriptions() {
+                self.release_overdue(Instant::now());
+            }
+        }
+    }
+
+    /// Frees the route of the messages that slow subscribers have delayed for too long.
+    ///
+    /// Those of a shared subscription stay: one busy member would block its topic for the others.
+    fn release_overdue(&mut self, now: Instant) {
+        let mut newest = FxHashMap::default();
+        for published in std::mem::take(&mut self.awaited) {
+            let (status, key) = (published.status(), published.delivery.key);
+            let is_overdue = published.at + OVERDUE_AFTER <= now
+                && published.copies.reliable
+                && status.is_awaited()
+                && !status.any_shared();
+            if is_overdue
+                && !status.any_tight()
+                && let Ok(outcome) = published.copies.outcome(status)
+            {
+                self.delivered(&published, outcome);
+                continue;
+            }
+            if (is_overdue || newest.contains_key(&key))
+                && let Some(settlement) = &published.settlement
+            {
+                newest.insert(key, Arc::clone(settlement));
+            }
+            self.awaited.push_back(published);
+        }
+        self.sink.complete(self.completed.drain(..));
+        if newest.is_empty() {
+            return;
+        }
+        self.report_consumers();
+        // With a fixed topic, the route has nothing for other subscribers.
+        if self.has_consumers != Some(true) {
+            return;
+        }
+        for published in std::mem::take(&mut self.awaited) {
+            match newest.get(&published.delivery.key) {
+                Some(newest) if published.copies.reliable => self.defer(&published, newest),
+                Some(_) | None => self.awaited.push_back(published),
+            }
+        }
+        self.blocked_keys.clear();
+    }
+
+    /// Turns a message back until no responsive subscriber delays `newest`.
+    fn defer(&mut self, published: &Published, newest: &Arc<Settlement>) {
+        let topic = Claim(published.topic.as_str());
+        let reason = format!("topic {topic:?}: the subscriber is slow");
+        self.turn_back(&published.delivery, reason.into());
+        self.remember_overdue(published, Some(newest));
+        newest.retry_when_resolved();
+    }
+
     fn wait_for_demand(&mut self, version: u64) {
         self.destination.router.demand().wait(version, &self.waker);
         self.report_consumers();
@@ -281,8 +368,31 @@ impl Egress {
         now: Instant,
         wakes: &mut Wakes,
     ) -> bool {
-        let (route, router) = (&self.config.route, &self.destination.router);
         let (topic, retained) = (publish.topic.clone(), publish.retain);
+        let mut earlier = None;
+        if !self.overdue.is_empty()
+            && let Some(overdue) = self.overdue.remove(&delivery.envelope.id)
+        {
+            let published = Published {
+                delivery: delivery.clone(),
+                topic: topic.clone(),
+                copies: overdue.copies,
+                settlement: Some(Arc::clone(&overdue.settlement)),
+                synced: overdue.synced,
+                at: now,
+            };
+            let mut delays = [&overdue.newest, &overdue.settlement].into_iter();
+            if let Some(delay) = delays.find(|settlement| settlement.status().is_awaited()) {
+                self.defer(&published, delay);
+                return false;
+            }
+            if let Ok(outcome) = published.copies.outcome(published.status()) {
+                self.delivered(&published, outcome);
+                return false;
+            }
+            earlier = published.settlement;
+        }
+        let (route, router) = (&self.config.route, &self.destination.router);
         let message = Arc::new(Message::new(publish, now));
         let mut synced = Token::KEPT;
         if retained {
@@ -299,9 +409,7 @@ impl Egress {
         let reliable = self.is_reliable(&delivery.envelope);
         let mut tracker = Tracker::new(&self.waker, confirm, reliable);
         let mut fan_out = retained || !self.unroutable.contains_key(&topic);
-        if !self.overdue.is_empty()
-            && let Some(earlier) = self.overdue.remove(&delivery.envelope.id)
-        {
+        if let Some(earlier) = earlier {
             let status = earlier.status();
             let answered = status.any_acked() || (status.any_refused() && !status.is_open());
             fan_out &= !answered;
@@ -329,6 +437,7 @@ impl Egress {
             },
             settlement,
             synced: if confirm { synced } else { Token::KEPT },
+            at: now,
         };
         let status = published.status();
         if published.is_pending(status, || router.len() > 1) {
@@ -357,9 +466,8 @@ impl Egress {
         match outcome {
             Outcome::Unavailable => {
                 self.turn_back(delivery, describe());
-                if let Some(settlement) = published.settlement.clone().filter(|_| status.is_open())
-                {
-                    self.remember_overdue(delivery.envelope.id, settlement);
+                if status.is_open() {
+                    self.remember_overdue(&published, None);
                 }
             }
             Outcome::Dropped(DropCause::NoSubscriber) if published.copies.reliable => {
@@ -423,13 +531,23 @@ impl Egress {
         self.sink.fail(delivery.id, Outcome::Unavailable, reason);
     }
 
-    fn remember_overdue(&mut self, id: MessageId, settlement: Arc<Settlement>) {
+    fn remember_overdue(&mut self, published: &Published, newest: Option<&Arc<Settlement>>) {
+        let Some(settlement) = &published.settlement else {
+            return;
+        };
         // A message that expired or was dead-lettered meanwhile is not retried. The open ones are
         // bounded by the queues that hold their copies.
         if self.overdue.len() >= MAX_OVERDUE && self.overdue.len() == self.overdue.capacity() {
-            self.overdue.retain(|_, earlier| earlier.status().is_open());
+            self.overdue
+                .retain(|_, earlier| earlier.settlement.status().is_open());
         }
-        self.overdue.insert(id, settlement);
+        let overdue = Overdue {
+            copies: published.copies,
+            settlement: Arc::clone(settlement),
+            synced: published.synced,
+            newest: Arc::clone(newest.unwrap_or(settlement)),
+        };
+        self.overdue.insert(published.delivery.envelope.id, overdue);
     }
 
     /// Publishes a request. The first valid reply completes it.

@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
 
-use self::link::{Requester, RouteLink};
+use self::link::{ClientMessage, Requester, RouteLink};
 use super::headers;
 use super::names::MQTT;
 use super::replies::Replies;
@@ -85,7 +85,7 @@ impl Intakes for IngressRoutes {
         let Some(links) = &mut intake.links else {
             return;
         };
-        links.topic = None;
+        (links.topic, links.first_route) = (None, None);
         links.idle = FxHashMap::default();
         for link in &mut links.busy {
             link.succeed(&self.routes);
@@ -112,6 +112,11 @@ struct Links {
     idle: FxHashMap<usize, RouteLink>,
     /// Verdicts that did not have to wait for a route.
     ready: Vec<(u64, Verdict)>,
+    /// The first route that the client has waited for an acknowledgement from.
+    first_route: Option<usize>,
+    /// Whether it has waited for another one too. Acknowledgements leave in order, so a route that
+    /// stalls must then park its messages.
+    is_contended: bool,
     /// Totals over `busy`, as of the last poll.
     backlog_bytes: usize,
     qos0_deadline: Option<Instant>,
@@ -138,7 +143,8 @@ impl SessionIntake {
         &mut self,
         publish: &Publish,
         serial: Option<u64>,
-        mut visit: impl FnMut(&mut RouteLink, Topic, &Attachment) -> Option<Verdict>,
+        now: Instant,
+        mut visit: impl FnMut(&mut RouteLink, ClientMessage<'_>) -> Option<Verdict>,
     ) {
         if self.routes.routes.is_empty() {
             return;
@@ -161,11 +167,22 @@ impl SessionIntake {
         }
         let Some(links) = &mut self.links else { return };
         for at in 0..links.matches.len() {
-            let position = links.activate(&self.routes, links.matches[at]);
+            let index = links.matches[at];
+            if serial.is_some() {
+                links.is_contended |= *links.first_route.get_or_insert(index) != index;
+            }
+            let position = links.activate(&self.routes, index);
             let Some(topic) = links.topic.clone() else {
                 return;
             };
-            let verdict = visit(&mut links.busy[position], topic, &self.attached);
+            let message = ClientMessage {
+                publish,
+                topic,
+                client: &self.attached,
+                serial,
+                now,
+            };
+            let verdict = visit(&mut links.busy[position], message);
             links.qos0_full |= links.busy[position].blocks_reading();
             links.ready.extend(serial.zip(verdict));
         }
@@ -209,18 +226,18 @@ impl Intake for SessionIntake {
 
     fn offer(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> Offered {
         let mut offered = Offered::default();
-        self.for_each_route(publish, serial, |link, topic, client| {
+        self.for_each_route(publish, serial, now, |link, message| {
             let (route, bytes) = (link.route(), publish.payload.len());
             if publish.retain && route.retain == RetainPolicy::NeverForward {
                 link.discard(bytes, &Outcome::Filtered);
                 offered.taken += 1;
                 return Some(Verdict::Done);
             }
-            let request = route.is_request.then(|| requester(publish, client));
+            let request = route.is_request.then(|| requester(publish, message.client));
             match request.transpose() {
                 Ok(requester) => {
                     offered.taken += 1;
-                    link.push(publish, topic, client, serial, requester, now)
+                    link.push(message, requester)
                 }
                 Err(refused) => {
                     let cause = match refused.cause {
@@ -243,8 +260,8 @@ impl Intake for SessionIntake {
 
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
         let mut routes = 0;
-        self.for_each_route(publish, serial, |link, topic, client| {
-            link.reject_too_large(publish, topic, client, serial, now);
+        self.for_each_route(publish, serial, now, |link, message| {
+            link.reject_too_large(message);
             routes += 1;
             None
         });
@@ -266,6 +283,7 @@ impl Intake for SessionIntake {
         (links.backlog_bytes, links.qos0_deadline, links.qos0_full) = (0, None, false);
         let routes = &*self.routes;
         let finished = links.busy.extract_if(.., |link| {
+            link.set_parking(links.is_contended);
             link.poll(cx, routes, now, &mut settled);
             links.backlog_bytes += link.backlog_bytes();
             links.qos0_full |= link.blocks_reading();

@@ -30,10 +30,13 @@ impl<I: Intakes> Executor for Site<I> {
         let mut intake = host.intakes.open(owner);
         publish(&host, owner, &mut intake, will, Instant::now());
         intake.flush(|_, _| {});
-        if !intake.is_idle() {
-            // One message per session, so these tasks need no bound of their own.
+        // Without room to wait, the route counts the will as dropped.
+        if !intake.is_idle()
+            && let Some(room) = host.finisher.room(&intake)
+        {
             let abort = host.finisher.abort.clone();
             host.finisher.tasks.spawn(async move {
+                let _room = room;
                 tokio::select! {
                     () = abort.cancelled() => {}
                     () = intake.finish(|_, _| {}) => {}

@@ -205,6 +205,11 @@ impl Router {
         self.trie.load().len() + self.shares.len()
     }
 
+    /// Returns whether there is more than one subscription. A shared one counts once.
+    pub(crate) fn has_several_subscriptions(&self) -> bool {
+        self.trie.load().len() + self.shares.trie().len() > 1
+    }
+
     /// Gives every matching session one copy, and one to a member of each matching shared subscription.
     ///
     /// `make` is asked once, and only when somebody matches.

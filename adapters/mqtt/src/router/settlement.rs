@@ -19,6 +19,8 @@ const SENT: u64 = 1 << 57;
 const REFUSED: u64 = 1 << 58;
 const LOST: u64 = 1 << 59;
 const SHARED: u64 = 1 << 60;
+const TIGHT: u64 = 1 << 61;
+const RETRY: u64 = 1 << 62;
 
 /// The receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,20 +105,22 @@ impl<'a> Tracker<'a> {
         self.placements.set(counts);
     }
 
-    /// Returns a ticket that the acknowledgement of `recipient` resolves.
-    pub(crate) fn confirmation(&self, recipient: Recipient) -> Ticket {
+    /// Returns a ticket that the acknowledgement of `recipient` resolves. `delays` means that it
+    /// also serves as a [`delay`](Self::delay).
+    pub(crate) fn confirmation(&self, recipient: Recipient, delays: bool) -> Ticket {
+        let flags = if delays { TIGHT } else { 0 };
         match recipient {
-            Recipient::Session(number) => self.ticket(NonZeroU64::new(number), true),
-            Recipient::SharedGroup => self.ticket(None, true),
+            Recipient::Session(number) => self.ticket(NonZeroU64::new(number), true, flags),
+            Recipient::SharedGroup => self.ticket(None, true, flags | SHARED),
         }
     }
 
     /// Returns a ticket that only delays the route until the copy has left its queue.
     pub(crate) fn delay(&self) -> Ticket {
-        self.ticket(None, false)
+        self.ticket(None, false, TIGHT)
     }
 
-    fn ticket(&self, session: Option<NonZeroU64>, confirms: bool) -> Ticket {
+    fn ticket(&self, session: Option<NonZeroU64>, confirms: bool, flags: u64) -> Ticket {
         let settlement = self.settlement.get_or_init(|| {
             Arc::new(Settlement {
                 state: AtomicU64::new(0),
@@ -124,6 +128,9 @@ impl<'a> Tracker<'a> {
                 waker: Arc::clone(self.waker),
             })
         });
+        if flags != 0 {
+            settlement.state.fetch_or(flags, Ordering::AcqRel);
+        }
         settlement.state.fetch_add(OPEN + AWAITED, Ordering::AcqRel);
         Ticket {
             settlement: Arc::clone(settlement),
@@ -153,6 +160,22 @@ impl Settlement {
     pub(crate) fn status(&self) -> Status {
         Status(self.state.load(Ordering::Acquire))
     }
+
+    /// Requests a retry from the sink as soon as no responsive subscriber holds a ticket.
+    pub(crate) fn retry_when_resolved(&self) {
+        let status = Status(self.state.fetch_or(RETRY, Ordering::AcqRel) | RETRY);
+        self.notify(status);
+    }
+
+    fn notify(&self, status: Status) {
+        if status.is_awaited() {
+            return;
+        }
+        match status.0 & RETRY {
+            0 => self.waker.wake(),
+            _ => self.waker.request_retry(),
+        }
+    }
 }
 
 /// A snapshot of a [`Settlement`]. The default is that of a message without tickets.
@@ -170,7 +193,12 @@ impl Status {
         self.0 & COUNT_MASK != 0
     }
 
-    /// Whether the ticket of a shared subscription became overdue.
+    /// Whether a copy went to a queue that is filling up.
+    pub(crate) const fn any_tight(self) -> bool {
+        self.0 & TIGHT != 0
+    }
+
+    /// Whether a shared subscription has to acknowledge a copy.
     pub(crate) const fn any_shared(self) -> bool {
         self.0 & SHARED != 0
     }
@@ -240,19 +268,14 @@ impl Ticket {
         }
         if !std::mem::replace(&mut self.overdue, true) {
             let settlement = &self.settlement;
-            match self.session {
-                Some(number) => {
-                    let overdue = settlement.overdue.lock();
-                    overdue
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push(number.get());
-                }
-                None => {
-                    settlement.state.fetch_or(SHARED, Ordering::AcqRel);
-                }
+            if let Some(number) = self.session {
+                let overdue = settlement.overdue.lock();
+                overdue
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(number.get());
             }
-            settlement.state.fetch_sub(AWAITED, Ordering::AcqRel);
-            settlement.waker.wake();
+            let before = settlement.state.fetch_sub(AWAITED, Ordering::AcqRel);
+            settlement.notify(Status(before - AWAITED));
         }
         Some(self)
     }
@@ -273,8 +296,8 @@ impl Drop for Ticket {
         let status = Status(state.fetch_sub(counts, Ordering::AcqRel) - counts);
         if self.overdue {
             waker.request_retry();
-        } else if !status.is_awaited() {
-            waker.wake();
+        } else {
+            self.settlement.notify(status);
         }
     }
 }
@@ -287,7 +310,7 @@ mod tests {
     fn settlement_is_awaited_until_every_ticket_is_resolved() {
         let waker = Arc::default();
         let tracker = Tracker::new(&waker, true, true);
-        let [acked, lost] = [1, 2].map(|n| tracker.confirmation(Recipient::Session(n)));
+        let [acked, lost] = [1, 2].map(|n| tracker.confirmation(Recipient::Session(n), false));
         let settlement = tracker.finish().1.unwrap();
         acked.acked();
         assert!(settlement.status().is_awaited());
@@ -301,7 +324,9 @@ mod tests {
     fn overdue_recipient_is_skipped_and_its_late_ack_counts() {
         let waker = Arc::default();
         let tracker = Tracker::new(&waker, true, true);
-        let late = tracker.confirmation(Recipient::Session(1)).into_overdue();
+        let late = tracker
+            .confirmation(Recipient::Session(1), false)
+            .into_overdue();
         assert!(tracker.delay().into_overdue().is_none());
         let settlement = tracker.finish().1.unwrap();
         let status = settlement.status();

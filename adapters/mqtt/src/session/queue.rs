@@ -117,8 +117,8 @@ pub(crate) struct Outbound {
     stalled: bool,
     /// A routed copy was turned back, and its route waits for room.
     route_waits: bool,
-    /// The queue may hold copies beyond its limits that no longer delay their route.
-    may_be_overfull: bool,
+    /// The queue held more than twice its limit at a stall. It enforces the limit until it drains.
+    is_overfull: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,7 +159,7 @@ impl Outbound {
             over: false,
             stalled: false,
             route_waits: false,
-            may_be_overfull: false,
+            is_overfull: false,
         }
     }
 

@@ -22,10 +22,11 @@ struct Route {
 
 impl Route {
     async fn start(queue_messages: usize) -> Self {
-        Self::with(|config| config.listeners[0].queue.messages = queue_messages).await
+        let limit = |config: &mut Config| config.listeners[0].queue.messages = queue_messages;
+        Self::with(settings(), limit).await
     }
 
-    async fn with(edit: impl FnOnce(&mut Config)) -> Self {
+    async fn with(settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
         let mut config = config();
         let listener = &mut config.listeners[0];
         listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(3600));
@@ -33,7 +34,7 @@ impl Route {
         config.egress = vec![egress("out", AckOn::Receipt)];
         edit(&mut config);
         let fabric = MemoryFabric::new();
-        fabric.add_route("out", settings());
+        fabric.add_route("out", settings);
         let source = fabric.source(&"out".into()).unwrap();
         Self {
             world: World::start(config, fabric).await,
@@ -152,6 +153,25 @@ async fn sleeping_session_takes_each_message_once() {
 }
 
 #[tokio::test]
+async fn mqtt_3_subscriber_gets_each_message_once_whenever_it_connects() {
+    let mut route = Route::start(1000).await;
+    let (clean, kept) = (|| Options::v4("clean"), || Options::v4("kept").not_clean());
+    route.send("cmd", 0..20, 1).await;
+    let mut crashes = route.subscriber(clean(), "cmd", QoS::AtLeastOnce).await;
+    take(&mut crashes, 0..1).await;
+    drop(crashes);
+    assert_eq!(route.acknowledged().await, 0);
+
+    let mut sleeper = route.subscriber(kept(), "cmd", QoS::AtLeastOnce).await;
+    consume(&mut sleeper, 0..20).await;
+    sleeper.disconnect(ReasonCode::Success).await;
+    route.send("cmd", 20..30, 1).await;
+    later(Duration::from_secs(120)).await;
+    assert_eq!(route.acknowledged().await, 30);
+    consume(&mut Client::connect(route.world.addr, kept()).await, 20..30).await;
+}
+
+#[tokio::test]
 async fn sleeping_qos_0_session_is_no_subscriber() {
     let mut route = Route::start(1000).await;
     route.sleeper("cmd", QoS::AtMostOnce).await;
@@ -201,9 +221,22 @@ async fn slow_subscriber_beside_a_fast_one_loses_nothing() {
 }
 
 #[tokio::test]
+async fn session_that_wakes_with_a_full_queue_misses_nothing_more() {
+    let mut route = Route::start(8).await;
+    route.sleeper("cmd", QoS::AtLeastOnce).await;
+    let mut fast = route.clean("fast", "cmd").await;
+    route.send("cmd", 0..8, 1).await;
+    let mut woken = route.wake_sleeper().await;
+    route.send("cmd", 8..100, 1).await;
+    consume(&mut fast, 0..100).await;
+    consume(&mut woken, 0..100).await;
+    assert_eq!((route.acknowledged().await, route.dropped()), (100, 0));
+}
+
+#[tokio::test]
 async fn burst_to_a_qos_0_subscriber_loses_nothing() {
     let small = |config: &mut Config| config.listeners[0].queue.write_buffer_bytes = 4096;
-    let mut route = Route::with(small).await;
+    let mut route = Route::with(settings(), small).await;
     let mut reader = route
         .subscriber(Options::v5("r"), "cmd", QoS::AtMostOnce)
         .await;
@@ -256,6 +289,76 @@ async fn stalled_subscriber_blocks_nobody_and_gets_no_second_copy() {
     }
     consume(&mut mute, 64..200).await;
     assert_eq!(route.acknowledged().await, 201);
+}
+
+#[tokio::test]
+async fn slow_subscriber_blocks_nobody_and_gets_each_message_once() {
+    for options in [
+        Options::v5("slow"),
+        Options::v4("slow"),
+        persistent("slow"),
+        Options::v4("slow").not_clean(),
+    ] {
+        let mut route = Route::start(8).await;
+        let mut slow = route.subscriber(options, "cmd/7", QoS::AtLeastOnce).await;
+        let mut awake = route.clean("awake", "cmd/8").await;
+        // More than may be in flight on the route.
+        route.send("cmd.7", 0..200, 1).await;
+        route.send("cmd.8", 200..201, 1).await;
+        // Each acknowledgement comes in time to avoid a stall.
+        for number in 0..3 {
+            let publish = take(&mut slow, number..number + 1).await.remove(0);
+            slow.acknowledge(&publish).await;
+            route.acknowledged().await;
+            later(Duration::from_secs(1)).await;
+        }
+        let command = tokio::time::timeout(Duration::from_secs(1), awake.message()).await;
+        awake.acknowledge(&command.unwrap()).await;
+        consume(&mut slow, 3..200).await;
+        assert_eq!((route.acknowledged().await, route.dropped()), (201, 0));
+    }
+}
+
+#[tokio::test]
+async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source() {
+    let spools = RouteSettings {
+        can_spool: true,
+        ..settings()
+    };
+    let mut route = Route::with(spools, |_| {}).await;
+    let mut slow = route.clean("slow", "cmd/7").await;
+    let _awake = route.clean("awake", "cmd/8").await;
+    route.send("cmd.7", 0..100, 1).await;
+    for number in 0..8 {
+        let publish = take(&mut slow, number..number + 1).await.remove(0);
+        slow.acknowledge(&publish).await;
+        route.acknowledged().await;
+        later(Duration::from_secs(1)).await;
+    }
+    assert_eq!(route.acknowledged().await, 100, "the rest is in the spool");
+    consume(&mut slow, 8..100).await;
+}
+
+#[tokio::test]
+async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one() {
+    for options in [Options::v5("slow"), persistent("slow")] {
+        let mut route = Route::start(8).await;
+        let mut fast = route.clean("fast", "cmd").await;
+        let options = options.receive_maximum(1);
+        let mut slow = route.subscriber(options, "cmd", QoS::AtLeastOnce).await;
+        route.send("cmd", 0..1, 1).await;
+        consume(&mut fast, 0..1).await;
+        later(STALL).await;
+        route.acknowledged().await;
+        consume(&mut slow, 0..1).await;
+
+        route.send("cmd", 1..100, 1).await;
+        consume(&mut fast, 1..100).await;
+        later(STALL).await;
+        route.send("cmd", 100..200, 1).await;
+        tokio::join!(consume(&mut slow, 1..200), consume(&mut fast, 100..200));
+        assert_eq!((route.acknowledged().await, route.dropped()), (200, 0));
+    }
 }
 
 #[tokio::test]

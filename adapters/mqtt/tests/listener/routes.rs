@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Principal, Refusal, Template};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{
+    AckOn, ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Principal, Refusal, Template,
+};
 use weida_mqtt::MQTT;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode};
+use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::{Cause, Closed, Op, PublishResult};
 
 use crate::common::client::{message, user_properties};
@@ -331,6 +335,97 @@ async fn qos0_into_a_full_route_waits_a_second_then_drops() {
     assert!(probe.next().await.payload.is_empty());
     client.publish("x", b"later", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"later");
+}
+
+#[tokio::test]
+async fn qos_1_waits_for_a_full_at_most_once_route_while_qos_0_is_dropped() {
+    for (options, qos_cap) in [(Options::v5("c"), 2), (Options::v4("c"), 0)] {
+        let fabric = MemoryFabric::new();
+        let settings = RouteSettings {
+            at_most_once: true,
+            ..RouteSettings::default()
+        };
+        fabric.add_route("in", settings).set_paused(true);
+        let mut sink = fabric.sink(&"in".into()).unwrap();
+        sink.set_state(ConnectionState::Connected);
+        let mut config = config();
+        config.ingress = vec![push("in", "#")];
+        config.ingress[0].qos_cap = qos_cap;
+        let world = World::start(config, fabric.clone()).await;
+        let mut client = Client::connect(world.addr, options).await;
+        for qos in [QoS::AtMostOnce, QoS::AtLeastOnce].repeat(3) {
+            client.publish("x", &[qos.bits()], qos).await;
+        }
+        client.ping().await;
+        later(Duration::from_secs(5)).await;
+        let dropped = || fabric.counters("in").dropped.total();
+        eventually("QoS 0 is dropped", || dropped() > 0).await;
+        client.silent_for(QUIET).await;
+        fabric.route("in").set_paused(false);
+        let mut batch = Vec::new();
+        sink.recv_many(&mut batch, 16).await;
+        let arrived = batch.iter().map(|delivery| delivery.envelope.payload[0]);
+        assert_eq!(
+            (arrived.collect::<Vec<_>>(), dropped()),
+            (vec![0, 1, 1, 1], 2)
+        );
+    }
+}
+
+#[tokio::test]
+async fn stalled_route_does_not_use_up_the_window_of_a_client_with_other_routes() {
+    for options in [Options::v5("c"), Options::v4("c")] {
+        let fabric = MemoryFabric::new();
+        let settings = RouteSettings {
+            can_spool: true,
+            ..RouteSettings::default()
+        };
+        fabric.add_route("down", settings);
+        let mut down = fabric.sink(&"down".into()).unwrap();
+        down.set_state(ConnectionState::Reconnecting("down".into()));
+        let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+        let mut config = config();
+        config.ingress = vec![push("down", "down"), push("healthy", "healthy")];
+        let world = World::start(config, fabric.clone()).await;
+        let mut client = Client::connect(world.addr, options).await;
+        let first = client.publish("down", b"", QoS::AtLeastOnce).await;
+        client.silent_for(QUIET * 3).await;
+        let second = client.publish("healthy", b"", QoS::AtLeastOnce).await;
+        for packet_id in [first, second] {
+            assert_eq!(
+                client.puback().await,
+                (packet_id.unwrap(), ReasonCode::Success)
+            );
+        }
+        assert_eq!(healthy.seen(), 1);
+        down.set_state(ConnectionState::Connected);
+        assert_eq!(down.recv_many(&mut Vec::new(), 16).await, Some(1));
+    }
+}
+
+#[tokio::test]
+async fn wills_that_wait_for_a_full_route_are_bounded() {
+    for delay in [None, Some(1)] {
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let mut config = config();
+        config.limits.max_finishing_bytes = 1 << 20;
+        config.listeners[0].session_expiry_max = SessionExpiry::After(Duration::from_secs(60));
+        config.listeners[0].anonymous_sessions = true;
+        config.ingress = vec![push("in", "#")];
+        let world = World::start(config, fabric.clone()).await;
+        probe.stall();
+        let will = "x".repeat(30_000);
+        for number in 0..40 {
+            let options = Options::v5(&format!("c{number}")).expiry(60);
+            drop(Client::connect(world.addr, options.will("will", &will, delay)).await);
+        }
+        let dropped = || fabric.counters("in").dropped.of(DropCause::QueueFull);
+        eventually("wills are dropped", || dropped() > 0).await;
+        probe.resume();
+        eventually("the others arrive", || probe.seen() + dropped() == 40).await;
+        assert!(probe.seen() >= 30);
+    }
 }
 
 /// A QoS 0 publish has one result: a route that took it counts, and one that refused it does too.

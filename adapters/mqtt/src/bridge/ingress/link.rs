@@ -30,6 +30,16 @@ const MAX_WAITING_QOS0: usize = 64;
 /// The first tag of a request. The tag of any other message is its serial on the connection.
 const FIRST_REQUEST_TAG: AckTag = 1 << 63;
 
+/// A client's message for one route.
+pub(super) struct ClientMessage<'a> {
+    pub(super) publish: &'a Publish,
+    pub(super) topic: Topic,
+    pub(super) client: &'a Attachment,
+    /// `None` at QoS 0 and for a will.
+    pub(super) serial: Option<u64>,
+    pub(super) now: Instant,
+}
+
 /// Where the reply to a request is published.
 pub(super) struct Requester {
     topic: TopicName,
@@ -125,14 +135,11 @@ impl RouteLink {
     /// Adds a message to the backlog. Returns its verdict if that does not depend on the route.
     pub(super) fn push(
         &mut self,
-        publish: &Publish,
-        topic: Topic,
-        client: &Attachment,
-        serial: Option<u64>,
+        message: ClientMessage<'_>,
         requester: Option<Requester>,
-        now: Instant,
     ) -> Option<Verdict> {
-        let (envelope, converted) = self.envelope(publish, topic, client, serial, now);
+        let serial = message.serial;
+        let (envelope, converted) = self.envelope(message);
         let (mut tag, mut verdict) = (serial, None);
         if let Some(requester) = requester {
             verdict = (self.route().ack_on == AckOn::Sent).then_some(Verdict::Done);
@@ -152,18 +159,11 @@ impl RouteLink {
     }
 
     /// Has the route dead-letter a message that exceeds the listener's limit.
-    pub(super) fn reject_too_large(
-        &mut self,
-        publish: &Publish,
-        topic: Topic,
-        client: &Attachment,
-        serial: Option<u64>,
-        now: Instant,
-    ) {
-        let (envelope, _) = self.envelope(publish, topic, client, serial, now);
+    pub(super) fn reject_too_large(&mut self, message: ClientMessage<'_>) {
+        let (serial, bytes) = (message.serial, message.publish.payload.len());
+        let (envelope, _) = self.envelope(message);
         let reason = format!(
-            "the payload of {} bytes exceeds max_message_bytes of listener {:?}",
-            publish.payload.len(),
+            "the payload of {bytes} bytes exceeds max_message_bytes of listener {:?}",
             self.source.config.listener,
         );
         self.handle
@@ -171,21 +171,21 @@ impl RouteLink {
     }
 
     /// Converts a publish. After an error the envelope lacks the headers that did not fit.
-    fn envelope(
-        &mut self,
-        publish: &Publish,
-        topic: Topic,
-        client: &Attachment,
-        serial: Option<u64>,
-        now: Instant,
-    ) -> (Envelope, Result<(), MetaError>) {
+    fn envelope(&mut self, message: ClientMessage<'_>) -> (Envelope, Result<(), MetaError>) {
+        let ClientMessage {
+            publish,
+            topic,
+            client,
+            serial,
+            now,
+        } = message;
         let config = &self.source.config;
         let mut envelope = Envelope::new(topic, publish.payload.clone(), now);
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
         // A will has no serial, and no client that could send it again.
         envelope.redeliverable = !envelope.at_most_once && serial.is_some();
         envelope.session = Some(Arc::clone(client.shown()));
-        self.waiting_qos0 += usize::from(envelope.at_most_once);
+        self.waiting_qos0 += usize::from(envelope.at_most_once && serial.is_none());
         let key = client.session().key();
         let labels = [
             ("gateway.principal", key.principal.as_str()),
@@ -200,6 +200,11 @@ impl RouteLink {
         };
         let converted = self.headers.fill(crossing, &mut envelope);
         (envelope, converted)
+    }
+
+    pub(super) fn set_parking(&mut self, on: bool) {
+        let is_request = self.route().is_request;
+        self.handle.set_parking(on && !is_request);
     }
 
     /// Hands the backlog to the route and reports the verdicts that are ready.
@@ -282,6 +287,10 @@ impl RouteLink {
         if self.handle.backlog() > 0 {
             self.drop_qos0();
             self.handle.recall();
+        }
+        if self.handle.backlog() > 0 {
+            // A will cannot be recalled. The route counts it as dropped.
+            self.handle.reset();
         }
     }
 }

@@ -13,6 +13,8 @@ use crate::metrics::Closed;
 
 /// How long a subscriber may make no progress before routes stop waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a subscriber that has recovered from a stall, and so is slow rather than gone.
+const SLOW_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the client keeps up with the messages sent to it.
 #[derive(Debug, Default)]
@@ -20,13 +22,25 @@ pub(super) struct Progress {
     /// When the oldest outstanding message was sent, or the last acknowledgement arrived.
     pub(super) unacknowledged_since: Option<Instant>,
     stalled: bool,
+    has_recovered: bool,
+}
+
+impl Progress {
+    const fn timeout(&self) -> Duration {
+        match self.has_recovered {
+            true => SLOW_STALL_TIMEOUT,
+            false => STALL_TIMEOUT,
+        }
+    }
 }
 
 impl<I: Intakes> Driver<I> {
     /// Returns when [`check_progress`](Self::check_progress) is due.
     pub(super) fn progress_deadline(&self) -> Option<Instant> {
         if !self.progress.stalled {
-            return self.waiting_since().map(|since| since + STALL_TIMEOUT);
+            return self
+                .waiting_since()
+                .map(|since| since + self.progress.timeout());
         }
         // A route may wait for acknowledgements that are behind publishes which the same route
         // has no room for. Only a new connection resolves that.
@@ -49,7 +63,7 @@ impl<I: Intakes> Driver<I> {
             self.progress.unacknowledged_since.get_or_insert(now);
         }
         let since = self.waiting_since();
-        let stalled = since.is_some_and(|since| since + STALL_TIMEOUT <= now);
+        let stalled = since.is_some_and(|since| since + self.progress.timeout() <= now);
         match (
             std::mem::replace(&mut self.progress.stalled, stalled),
             stalled,
@@ -59,7 +73,10 @@ impl<I: Intakes> Driver<I> {
                 self.held.mark_overdue();
                 self.session.stall();
             }
-            (true, false) => self.session.outbound().resume(),
+            (true, false) => {
+                self.progress.has_recovered = true;
+                self.session.outbound().resume();
+            }
             (true, true) => {
                 if self.progress_deadline().is_some_and(|at| at <= now) {
                     info!("closing connection: acknowledgements are blocked by a full route");

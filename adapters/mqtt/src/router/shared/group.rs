@@ -189,7 +189,7 @@ impl ShareGroup {
             false | true => Placement::Sent,
         };
         let mut ticket = match placement {
-            Placement::Confirming => Some(tracker.confirmation(recipient)),
+            Placement::Confirming => Some(tracker.confirmation(recipient, false)),
             _ if !qos0 && tracker.backpressure && state.line.is_tight() => Some(tracker.delay()),
             _ => None,
         };
@@ -200,7 +200,7 @@ impl ShareGroup {
         match handed {
             Handed::To(_) | Handed::Waits => tracker.record(placement),
             Handed::Dropped => tracker.record(Placement::Dropped),
-            Handed::TooLarge => tracker.confirmation(recipient).refused(),
+            Handed::TooLarge => tracker.confirmation(recipient, false).refused(),
             Handed::Nobody => {}
         }
         (handed, kept)

@@ -38,7 +38,7 @@ impl Outbound {
         let delays = tight && backpressure && self.is_responsive();
         let body = loop {
             // The route's in-flight limit bounds the copies that delay it.
-            let overflows = delays && !self.may_be_overfull;
+            let overflows = delays && !self.is_overfull;
             let admitted = if qos0 {
                 overflows || !tight || self.qos0_bytes + cost <= self.limits.write_buffer_bytes
             } else {
@@ -63,7 +63,7 @@ impl Outbound {
             return Pushed::DROPPED;
         }
         if placement == Placement::Confirming {
-            copy.ticket = Some(tracker.confirmation(recipient));
+            copy.ticket = Some(tracker.confirmation(recipient, delays));
         } else if delays {
             copy.ticket = Some(tracker.delay());
         }
@@ -104,7 +104,11 @@ impl Outbound {
 
     /// Stops routes from waiting for this client until [`resume`](Self::resume).
     pub(crate) fn stall(&mut self) {
-        (self.stalled, self.may_be_overfull) = (true, true);
+        // Each stall lets the route add another window of copies beyond the limits.
+        self.is_overfull |= self.held / 2 > self.limits.messages
+            || self.held_bytes / 2 > self.limits.bytes
+            || self.qos0_bytes / 2 > self.limits.write_buffer_bytes;
+        self.stalled = true;
         let queued = self.waiting.here_mut().chain(&mut self.qos0);
         let sent = self.unfinished.iter_mut().map(|row| &mut row.copy);
         queued.chain(sent).for_each(MessageCopy::mark_overdue);
@@ -117,10 +121,10 @@ impl Outbound {
 
     /// Returns true, once, when the queue has room for a routed copy that it turned back.
     pub(crate) fn take_room_for_routes(&mut self) -> bool {
-        let has_room = (self.route_waits || self.may_be_overfull)
+        let has_room = (self.route_waits || self.is_overfull)
             && self.has_room(QoS::AtMostOnce, 0)
             && self.has_room(QoS::AtLeastOnce, 0);
-        self.may_be_overfull &= !has_room;
+        self.is_overfull &= !has_room;
         has_room && std::mem::take(&mut self.route_waits)
     }
 }
