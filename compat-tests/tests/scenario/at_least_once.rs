@@ -74,13 +74,16 @@ pub(crate) async fn publisher_of(messages: usize, port: u16, patience: Duration)
 /// twice is counted.
 #[tokio::test(flavor = "multi_thread")]
 async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
-    let peer = Peer::start().await;
+    // Each cut finds a message that has arrived and has no report.
+    let spacing = u32::try_from(MESSAGES / (CUTS + 2)).unwrap();
+    let unreported = (1..).map(|nth| nth * spacing).take(CUTS);
+    let peer = Peer::start_withholding(unreported.clone().collect()).await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let gateway = Gateway::run(&configuration(&url)).await;
+    let gateway = Gateway::run(&configuration(&url).replace("ack_on = \"receipt\"", "")).await;
     let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
-    for cut in 1..=CUTS {
+    for (cut, number) in (1..=CUTS).zip(unreported) {
         assert!(
-            eventually(|| peer.distinct() > cut * MESSAGES / (CUTS + 2), PATIENCE).await,
+            eventually(|| peer.seen().contains_key(&number), PATIENCE).await,
             "the flow runs before cut {cut}"
         );
         assert_eq!(peer.cut(&gateway.fingerprint), 1, "a living connection");
@@ -110,6 +113,7 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
         .metric(r#"weida_gateway_route_duplicates_possible_total{route="readings"}"#)
         .await
         .unwrap();
+    assert!(extra as usize >= CUTS, "each cut repeats a message");
     assert!(
         counted >= f64::from(extra),
         "{extra} arrived twice, {counted} were counted as possible"

@@ -1,6 +1,6 @@
 //! A weida destination that records the numbered messages it receives.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use tokio::task::JoinSet;
@@ -30,6 +30,11 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub(crate) async fn start() -> Self {
+        Self::start_withholding(BTreeSet::new()).await
+    }
+
+    /// Starts a peer that never reports the first copy of these numbers.
+    pub(crate) async fn start_withholding(mut numbers: BTreeSet<u32>) -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/readings").unwrap();
@@ -47,6 +52,7 @@ impl Peer {
         let ordered = Arc::clone(&order);
         let mut reading = JoinSet::new();
         reading.spawn(async move {
+            let mut withheld = Vec::new();
             while let Ok(transfer) = puller.recv().await {
                 assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.count"));
                 let reporter = transfer.reporter();
@@ -55,7 +61,10 @@ impl Peer {
                     let number = std::str::from_utf8(&body).unwrap().parse().unwrap();
                     ordered.lock().unwrap().push(number);
                     *counted.lock().unwrap().entry(number).or_default() += 1;
-                    report_accepted(reporter, body.len()).await;
+                    match numbers.remove(&number) {
+                        true => withheld.push(reporter),
+                        false => report_accepted(reporter, body.len()).await,
+                    }
                 }
             }
         });

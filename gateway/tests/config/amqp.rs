@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida_amqp::amqp10::client::Mechanism as NodeMechanism;
 use weida_amqp::amqp091::{Mechanism, QueueKind, ReplyVia, Topology};
-use weida_bridge::AckOn;
+use weida_bridge::{AckOn, DeliveryClass};
 use weida_gateway::config::Config;
 use weida_gateway::config::valid::{End, ForeignEnd, NodeReply};
 
@@ -289,6 +289,38 @@ fn codes_with(route: &str) -> Vec<&'static str> {
         &format!("{good}[[route]]\nname = 'more'\n{route}"),
         &[],
     ))
+}
+
+#[test]
+fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
+    let good = EXAMPLE.replace("/events/{1}", "/events");
+    let nats = "[[broker]]\nname = 'nats'\nprotocol = 'nats'\nurl = 'nats://127.0.0.1'";
+    let (keeps, forgets) = (DeliveryClass::AtLeastOnce, DeliveryClass::AtMostOnce);
+    for (from, more, expected) in [
+        ("broker = 'rabbit', queue = 'q'", "", keeps),
+        ("broker = 'bus', address = 'q'", "", keeps),
+        (
+            "broker = 'rabbit', queue = 'q'",
+            "delivery = 'at-most-once'",
+            forgets,
+        ),
+        (
+            "broker = 'rabbit', queue = 'q', stream_offset = 'first'",
+            "",
+            forgets,
+        ),
+    ] {
+        let ends = format!("from = {{ {from} }}\nto = {{ broker = 'nats', subject = 'a' }}");
+        let text = format!("{good}{nats}\n[[route]]\nname = 'more'\n{ends}\n{more}");
+        let (config, _) = load_with(&text, &[]).unwrap();
+        let mut routes = config.routes.iter();
+        let route = routes
+            .find(|route| route.route.id.as_str() == "more")
+            .unwrap();
+        assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
+        assert_eq!(route.source_route().delivery, expected, "{from} {more}");
+        assert_eq!(weida_gateway::amqp::refused(&config), [""; 0]);
+    }
 }
 
 /// Where the configuration itself says that the exchange feeds the queue; the mark of the gateway ends all other circles.
