@@ -68,7 +68,7 @@ impl SharedConnection {
         None
     }
 
-    /// Waits until the connection's state changes, and returns it. Fails if the connection has ended.
+    /// Waits for the connection's next state. Fails if the connection has ended.
     ///
     /// # Cancel safety
     ///
