@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some};
-use weida_zmq::{Context, SubSocket};
+use weida_zmq::{Context, PushSocket, SubSocket};
 
 use super::Other;
 use crate::world::{Gateway, PATIENCE, admin_port, ended, http_get};
@@ -44,8 +44,16 @@ impl Site {
         let (url, admin) = (self.server.url(), admin_port());
         let mut config = format!(
             "broker = [{{ name = 'n', protocol = 'nats', url = '{url}' }}]
-             listen = [{{ name = 'pub', protocol = 'zmq', pattern = 'pub', bind = 'tcp://127.0.0.1:*', auth = ['anonymous'] }}]
-             grant = [{{ who = ['anonymous'], listen = 'pub', subscribe = [''] }}]
+             [[listen]]
+             name = 'pub'\nprotocol = 'zmq'\npattern = 'pub'
+             bind = 'tcp://127.0.0.1:*'\nauth = ['anonymous']
+             [[listen]]
+             name = 'pull'\nprotocol = 'zmq'\npattern = 'pull'
+             bind = 'tcp://127.0.0.1:*'\nauth = ['anonymous']
+             [[grant]]
+             who = ['anonymous']\nlisten = 'pub'\nsubscribe = ['']
+             [[grant]]
+             who = ['anonymous']\nlisten = 'pull'\npublish = ['']
              [gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\
              [admin]\nbind = \"127.0.0.1:{admin}\"\n"
         );
@@ -280,4 +288,22 @@ async fn long_topics_and_many_headers_cross_and_a_large_message_costs_only_itsel
             format!("weida_gateway_route_{counter}_total{{route=\"{name}\",cause=\"too_large\"}}");
         gateway.metric_reaches(&series, 1.0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_zeromq_message_is_dead_lettered_and_costs_only_itself() {
+    let site = Site::new().await;
+    let to = "broker = 'n', subject = 'in.x', expect_stream = 'IN'";
+    let gateway = site.start(&[("r", "socket = 'pull'", to)]).await;
+    let (socket, address) = (
+        PushSocket::new(&Context::new()).unwrap(),
+        gateway.address("pull").await,
+    );
+    socket.connect(&format!("tcp://{address}")).unwrap();
+    for payload in ["0".to_owned(), "x".repeat(2 << 20), "1".to_owned()] {
+        socket.send(payload).await.unwrap();
+    }
+    site.assert_numbers("IN", 2).await;
+    let letters = r#"weida_gateway_route_dead_lettered_total{route="r",cause="too_large"}"#;
+    gateway.metric_reaches(letters, 1.0).await;
 }

@@ -616,7 +616,7 @@ const DEAD_LETTER: &[Key] = &[
     now(
         "to",
         Kind::Any,
-        "`\"store\"`; `\"discard\"` if the source does not wait for acknowledgements or the route sets `delivery = \"at-most-once\"`",
+        "`\"store\"`; `\"discard\"` if the source does not wait for acknowledgements (except a ZeroMQ `pull` socket) or the route sets `delivery = \"at-most-once\"`",
         "`store`: it is kept until `routes dead` replays or discards it; `discard`: the source is told, the loss is counted; `stop`: the route stands still, and the message stays at its source; `broker`: a NATS consumer delivers it no more, and its server reports that. A table as `to` of a route sends it there, over a route called `NAME.dead`: an MQTT property or header says the reason, the attempts and the route.",
     ),
     now(

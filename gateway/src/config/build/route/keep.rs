@@ -80,8 +80,11 @@ pub(super) fn dead_letter(
 ) -> DeadLetter {
     let delivery = promise.delivery;
     // Such a source deletes what the route acknowledges, even if the destination is at-most-once.
-    let source_relies_on_route =
-        !promise.accepts_loss && !ends.is_request() && ends.source_forgets().is_none();
+    let is_pull_socket =
+        matches!(ends.from.foreign(), Some(ForeignEnd::Zmq(_))) && ends.source_is_queue();
+    let source_relies_on_route = !promise.accepts_loss
+        && !ends.is_request()
+        && (ends.source_forgets().is_none() || is_pull_socket);
     let wants_letters = !ends.is_request()
         && view
             .text("on_unroutable")
