@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::store::MemoryStore;
 use weida_bridge::{
     ConnectionState, DropCause, Envelope, GatewayId, Outcome, Refusal, SinkHandle, SourceHandle,
     Topic,
@@ -166,6 +167,33 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_letter_without_its_payload_is_not_replayed() {
+    let mut route = Route::new(&open(&Disk::new()).await, "r", "");
+    let remains = Envelope::new(Topic::default(), Vec::new().into(), Instant::now());
+    route
+        .source
+        .reject(Some(1), remains, DropCause::TooLarge, "not kept");
+    assert_eq!(route.unacknowledged().await, 0);
+    let letters = route.handle.letters().unwrap();
+    assert_eq!(route.handle.replay(letters.numbers()), 0);
+    assert_eq!(letters.held().0, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn filter_applies_to_a_message_that_its_adapter_rejects() {
+    let keys = "where = [{ max_payload = '1B' }]";
+    let mut route = Route::new(&open(&Disk::new()).await, "r", keys);
+    for payload in [vec![1], vec![2, 2]] {
+        let remains = Envelope::new(Topic::default(), payload.into(), Instant::now());
+        route
+            .source
+            .reject(Some(1), remains, DropCause::MetaTooLarge, "");
+    }
+    assert_eq!(route.unacknowledged().await, 0);
+    assert_eq!(route.letters().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_dead_letter_queue_follows_on_full() {
     for (on_full, letters, waiting) in [
         // The default for an MQTT broker evicts from the topic with the most letters.
@@ -181,6 +209,25 @@ async fn full_dead_letter_queue_follows_on_full() {
         assert_eq!(route.letters().await, letters, "{keys}");
         assert_eq!(route.unacknowledged().await, waiting, "{keys}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_gives_way_to_a_spool_when_the_store_is_full() {
+    let store = Arc::new(MemoryStore::new(u64::MAX, 10_000));
+    let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
+    let kept = kept.remembering(SECOND * 3600);
+    let mut delivering = Route::new(&kept, "delivering", "");
+    delivering.send("t", 1..=8).await;
+    delivering.answer(Outcome::Receipt).await;
+    let history = delivering.handle.storage().unwrap();
+    assert_eq!(history.delivered_within(SECOND * 3600).await.len(), 8);
+
+    let mut spilling = Route::new(&kept, "spilling", SPILL);
+    spilling.send("t", 1..=5).await;
+    sleep(SECOND * 5).await;
+    assert_eq!(spilling.unacknowledged().await, 0);
+    assert!(history.delivered_within(SECOND * 3600).await.len() <= 4);
+    assert_eq!(spilling.answer(Outcome::Receipt).await, [1, 2, 3, 4, 5]);
 }
 
 #[tokio::test(start_paused = true)]

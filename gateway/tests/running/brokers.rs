@@ -8,6 +8,20 @@ use crate::world::{Gateway, MQTT, PATIENCE, Wire, until};
 
 /// What clients publish goes to the broker. The texts are more keys of `[gateway]` and of the broker.
 fn toward(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
+    let (mut gateway, socket) = configured(gateway, broker);
+    gateway.start();
+    (gateway, socket)
+}
+
+/// Like [`toward`], with more keys of the route, and more text after the broker's table.
+pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) {
+    let (mut gateway, socket) = configured("drain_timeout = '1s'", more);
+    gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
+    gateway.start();
+    (gateway, socket)
+}
+
+fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = socket.local_addr().unwrap();
     let text = format!(
@@ -24,14 +38,38 @@ fn toward(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
         mqtt = {{ version = '5' }}
         {broker}"
     );
-    (Gateway::run(&text), socket)
+    (Gateway::new(&text), socket)
 }
 
-fn welcome(socket: &TcpListener) -> Wire {
+pub(crate) fn welcome(socket: &TcpListener) -> Wire {
     let mut broker = Wire::new(socket.accept().unwrap().0);
     broker.hear(0x10);
     broker.say(0x20, &[0, 0, 0]);
     broker
+}
+
+/// Accepts the connection that replaces `old` after a reload has changed a route.
+pub(crate) fn welcome_again(mut old: Wire, socket: &TcpListener) -> Wire {
+    old.hear(0xE0);
+    drop(old);
+    welcome(socket)
+}
+
+/// Closes the connections that a stopped gateway left in the backlog.
+pub(crate) fn discard_backlog(socket: &TcpListener) {
+    socket.set_nonblocking(true).unwrap();
+    while socket.accept().is_ok() {}
+    socket.set_nonblocking(false).unwrap();
+}
+
+/// Reads a QoS 1 PUBLISH to `topic`, answers it with `reason` and returns its body.
+#[track_caller]
+pub(crate) fn answer(broker: &mut Wire, topic: &str, reason: u8) -> Vec<u8> {
+    let publish = broker.hear(0x32);
+    let (name, rest) = publish[2..].split_at(publish[1].into());
+    assert_eq!(name, topic.as_bytes());
+    broker.say(0x40, &[rest[0], rest[1], reason]);
+    publish
 }
 
 #[test]
@@ -71,8 +109,21 @@ fn gateway_7_3_a_broker_that_owes_an_answer_hears_the_goodbye() {
     gateway.terminate();
     broker.hear(0xE0);
     drop((broker, client));
-    assert_eq!(gateway.exit_code(), Some(4));
+    assert_eq!(gateway.exit_code(), Some(0));
     assert_eq!(gateway.logged("LIF004")["requeued"], 1);
+}
+
+#[test]
+fn shutdown_that_loses_a_message_exits_with_status_4() {
+    let (mut gateway, socket) = toward("drain_timeout = '2s'", "");
+    drop(socket);
+    let mut client = gateway.client("a");
+    client.say(0x30, b"\0\x01t\0x");
+    until(|| gateway.get("routes/out")["received"] == 1);
+    drop(client);
+    gateway.terminate();
+    assert_eq!(gateway.exit_code(), Some(4));
+    assert_eq!(gateway.logged("LIF004")["dropped"], 1);
 }
 
 #[test]
@@ -81,12 +132,12 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
     let (mut broker, mut client) = (welcome(&socket), gateway.client("a"));
     let mut state_after = |reason: u8| {
         client.publish();
-        let publish = broker.hear(0x32);
-        broker.say(0x40, &[publish[3], publish[4], reason]);
+        answer(&mut broker, "t", reason);
         client.hear(0x40);
         gateway.get("routes/out")["state"].clone()
     };
     assert_eq!(state_after(0), "flowing");
+    until(|| gateway.get("routes/out")["last_error"].is_null());
     assert_eq!(gateway.get("status")["state"], "ready");
     assert_eq!(state_after(0x87), "failing");
     assert_eq!(gateway.get("status")["state"], "degraded");
@@ -98,6 +149,62 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
             .iter()
             .any(|it| it["code"] == "RTE014" && it["state"] == "failing")
     });
+}
+
+#[test]
+fn circuit_breaker_stays_open_across_a_reload_unless_its_settings_change() {
+    const QUOTA_EXCEEDED: u8 = 0x97;
+    let (gateway, socket) = with_route_keys("breaker = { failures = 1, open_for = '1h' }", "");
+    let mut broker = welcome(&socket);
+    let mut client = gateway.client("a");
+    client.publish();
+    answer(&mut broker, "t", QUOTA_EXCEEDED);
+    until(|| gateway.get("routes/out")["breaker"] == "open");
+
+    gateway.reload_with("name = 'out'", "name = 'out'\nin_flight = 7");
+    let broker = welcome_again(broker, &socket);
+    assert_eq!(gateway.get("routes/out")["breaker"], "open");
+
+    gateway.reload_with("failures = 1", "failures = 2");
+    let mut broker = welcome_again(broker, &socket);
+    assert_eq!(gateway.get("routes/out")["breaker"], "closed");
+    answer(&mut broker, "t", 0);
+    assert_eq!(client.hear(0x40).get(2).unwrap_or(&0), &0);
+}
+
+#[test]
+fn renamed_route_starts_when_its_predecessor_has_drained() {
+    let (gateway, socket) = toward("drain_timeout = '1m'", "");
+    // The reload replaces this connection.
+    let _unanswered = socket.accept().unwrap();
+    let mut client = gateway.client("a");
+    client.publish();
+    until(|| gateway.get("routes/out")["received"] == 1);
+    gateway.reload_with("name = 'out'", "name = 'renamed'");
+    assert_eq!(gateway.get("routes/renamed")["state"], "paused");
+    let mut broker = welcome(&socket);
+    answer(&mut broker, "t", 0);
+    client.hear(0x40);
+    until(|| gateway.get("routes/renamed")["state"] != "paused");
+}
+
+#[test]
+fn default_client_id_differs_between_installations_and_survives_a_key_rotation() {
+    let client_id = |socket: &TcpListener| {
+        let connect = Wire::new(socket.accept().unwrap().0).hear(0x10);
+        // The client ID follows the properties, whose length is in byte 10.
+        connect[11 + usize::from(connect[10])..].to_vec()
+    };
+    let ((mut first, socket), (_second, other)) = (toward("", ""), toward("", ""));
+    let before = client_id(&socket);
+    assert_ne!(client_id(&other), before);
+    let key = first.get("status")["fingerprint"].clone();
+    first.stop();
+    discard_backlog(&socket);
+    first.says("identity rotate --overlap 0s");
+    first.start();
+    assert_eq!(client_id(&socket), before);
+    assert_ne!(first.get("status")["fingerprint"], key);
 }
 
 /// ZeroMQ stands for all that get another adapter for it, as AMQP brokers do.

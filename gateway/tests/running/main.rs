@@ -6,4 +6,5 @@ mod clients;
 mod logs;
 mod operators;
 mod reserved;
+mod storage;
 mod world;

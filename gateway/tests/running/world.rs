@@ -74,6 +74,21 @@ impl Gateway {
         std::fs::set_permissions(self.path(file), std::fs::Permissions::from_mode(0o600)).unwrap();
     }
 
+    /// Replaces a text in the configuration file.
+    pub(crate) fn edit(&self, from: &str, to: &str) {
+        let text = std::fs::read_to_string(self.path("gateway.toml")).unwrap();
+        assert!(text.contains(from), "{from} is not in {text}");
+        self.write("gateway.toml", &text.replace(from, to));
+    }
+
+    /// Edits the configuration file and reloads it.
+    pub(crate) fn reload_with(&self, from: &str, to: &str) {
+        self.edit(from, to);
+        let generation = self.get("status")["generation"].clone();
+        let answer = self.ask("POST", "reload");
+        assert_ne!(self.get("status")["generation"], generation, "{answer}");
+    }
+
     pub(crate) fn command(&self, words: &str) -> Command {
         let mut command = Command::new(BINARY);
         command
@@ -231,8 +246,14 @@ impl Wire {
             self.say(0xD0, &[]);
             self.0.read_exact(&mut head).unwrap();
         }
-        assert_eq!((head[0], head[1] & 0x80), (kind, 0));
-        let mut body = vec![0; head[1].into()];
+        // A resent PUBLISH may have the DUP flag.
+        assert_eq!(head[0] & !0x08, kind);
+        let mut length = usize::from(head[1] & 0x7F);
+        if head[1] > 0x7F {
+            self.0.read_exact(&mut head[1..]).unwrap();
+            length += usize::from(head[1]) << 7;
+        }
+        let mut body = vec![0; length];
         self.0.read_exact(&mut body).unwrap();
         body
     }
