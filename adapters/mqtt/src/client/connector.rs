@@ -195,6 +195,13 @@ pub(super) fn restore<D: Dial>(links: &mut [Link<D>], stored: &mut StoredBrokers
         rows.lives(broker, client_id);
         link.memory.restore(rows, left);
     }
+    for link in links
+        .iter_mut()
+        .filter(|link| link.is_unused && !link.keeps)
+    {
+        let (rows, _) = stored.session(&link.memory.broker.name, link.client_id.as_str());
+        link.spare_rows = Some(rows);
+    }
     for link in links.iter_mut().filter(|link| link.keeps) {
         while let Some(former) = stored.former(&link.memory.broker.name) {
             if !former.filters.is_empty() {
@@ -296,6 +303,7 @@ pub(super) fn link<D: Dial>(
     });
     let may_have_backlog = routes.sources.is_empty() || keeps(&routes.other_sources, &[]);
     let keeps = keeps(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
+    let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
     let requests = (GatewayId(config.gateway_id), number);
     let (ends, subscriptions) = BrokerEnds::new(fabric, &broker, metrics, requests, routes)?;
     Ok(Link {
@@ -303,6 +311,8 @@ pub(super) fn link<D: Dial>(
         client_id,
         persistent: keeps && !broker.clean_start,
         keeps,
+        is_unused,
+        spare_rows: None,
         drain: config.drain_timeout,
         place: Place::default(),
         orders: Arc::default(),

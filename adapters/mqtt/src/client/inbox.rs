@@ -53,17 +53,14 @@ struct Unacked {
 }
 
 impl Inbox {
-    /// Creates an inbox that stores its QoS 2 identifiers. `ids` are those of an earlier run.
-    pub(super) fn new(keeper: Keeper, ids: Vec<PacketId>) -> Self {
+    /// Stores QoS 2 identifiers from now on. `ids` are those of an earlier run.
+    pub(super) fn restore(&mut self, keeper: Keeper, ids: Vec<PacketId>) {
         let mut received = Received::of_broker(keeper);
         received.restore(ids.iter().copied());
         for packet_id in ids {
             received.decide(packet_id, Some(Exchange::Accepted(ReasonCode::Success)));
         }
-        Self {
-            received,
-            ..Self::default()
-        }
+        self.received = received;
     }
 
     /// Starts a new connection.

@@ -21,6 +21,7 @@ use super::renewal::Orders;
 use crate::codec::{ClientId, Packet, ReasonCode, Utf8Bytes, Version};
 use crate::io::{ReadBuffer, close};
 use crate::state::{ClientConnection, ClientTerms};
+use crate::store::BrokerRows;
 
 /// How long a broker that does not speak 5.0 is spoken to in 3.1.1 at once.
 const REMEMBER_VERSION: Duration = Duration::from_secs(600);
@@ -34,6 +35,10 @@ pub(super) struct Link<D> {
     pub(super) persistent: bool,
     /// A route needs more than QoS 0: what is unfinished outlives connections, and the process where there is a store.
     pub(super) keeps: bool,
+    /// Whether the connection started without a route.
+    pub(super) is_unused: bool,
+    /// Where the session is stored once a reload adds a route that needs one.
+    pub(super) spare_rows: Option<BrokerRows>,
     pub(super) drain: Duration,
     pub(super) place: Place,
     /// Another configuration.
@@ -72,6 +77,11 @@ impl<D: Dial> Link<D> {
         let orders = Arc::clone(&self.orders);
         while !stop.is_cancelled() {
             while let Some(fresh) = orders.take() {
+                self.keeps |= fresh.keeps;
+                if let Some(rows) = self.spare_rows.take_if(|_| self.keeps) {
+                    rows.lives(&self.memory.broker.name, self.client_id.as_str());
+                    self.memory.restore(rows, None);
+                }
                 self.memory.renew(fresh);
                 self.place.redirect = None;
                 self.persistent = self.keeps && !self.memory.broker.clean_start;

@@ -94,7 +94,7 @@ impl Memory {
         let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
         self.filters = SessionFilters::restore(rows, filters);
         let Some(stored) = stored else {
-            self.inbox = Inbox::new(keeper, Vec::new());
+            self.inbox.restore(keeper, Vec::new());
             return;
         };
         let (received, unfinished) = (stored.received.len(), stored.copies.len());
@@ -104,7 +104,7 @@ impl Memory {
                 unfinished, "restored in-flight messages from the store"
             );
         }
-        self.inbox = Inbox::new(keeper, stored.received);
+        self.inbox.restore(keeper, stored.received);
         for (entry, released) in stored.copies {
             // Of a session that never left, everything counts as sent and is here.
             let Entry::Here(copy) = entry else { continue };

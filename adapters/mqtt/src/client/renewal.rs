@@ -23,6 +23,8 @@ pub(super) struct Fresh {
     pub(super) broker: Arc<Broker>,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) ends: BrokerEnds,
+    /// Whether a route needs a persistent session.
+    pub(super) keeps: bool,
 }
 
 /// What a running link is told. Each is taken up, in its order: a later one counts on what the earlier one brought.
@@ -66,7 +68,8 @@ struct Open {
     client_id: Option<ClientId>,
     /// More than one share the routes by their number: which has which would change.
     is_alone: bool,
-    keeps: bool,
+    /// Whether it has a persistent session or can start one.
+    may_keep: bool,
     /// The routes of the latest configuration.
     routes: Mutex<HashSet<RouteId>>,
     metrics: Arc<BrokerMetrics>,
@@ -115,7 +118,7 @@ impl BrokerRenewer {
                 broker: broker.name.clone(),
                 client_id: explicit_client_id(broker).cloned(),
                 is_alone: broker.connections == 1,
-                keeps: link.keeps,
+                may_keep: link.keeps || link.is_unused,
                 routes: Mutex::new(routes(config, &broker.name)),
                 metrics: Arc::clone(&link.memory.metrics),
                 orders: Arc::clone(&link.orders),
@@ -168,11 +171,12 @@ impl BrokerRenewer {
             let sinks = config.sinks.iter().filter(|it| mine(&it.broker));
             let (sources, sinks): (Vec<_>, Vec<_>) =
                 (sources.cloned().collect(), sinks.cloned().collect());
+            let keeps = keeps(&sources, &sinks);
             let key = if broker.connections != 1 || !open.is_alone {
                 Some("changing a broker that has several `mqtt.connections`")
             } else if explicit_client_id(broker) != open.client_id.as_ref() {
                 Some("`mqtt.client_id`")
-            } else if keeps(&sources, &sinks) && !open.keeps {
+            } else if keeps && !open.may_keep {
                 Some("adding the first route that needs a persistent session")
             } else {
                 None
@@ -198,6 +202,7 @@ impl BrokerRenewer {
                         broker,
                         subscriptions: Arc::new(subscriptions),
                         ends,
+                        keeps,
                     };
                     fresh.push((at, next, ids));
                 }
@@ -267,6 +272,7 @@ impl Memory {
             broker,
             subscriptions,
             ends,
+            ..
         } = fresh;
         (self.broker, self.subscriptions) = (broker, subscriptions);
         self.ends.renew(ends);

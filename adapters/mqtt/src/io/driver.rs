@@ -345,7 +345,9 @@ impl<I: Intakes> Driver<I> {
     fn on_event(&mut self, event: Event) -> Result<(), End> {
         let count = |packet| self.host.metrics.packets_in(packet).add(1);
         match &event {
-            Event::Publish(_) | Event::PublishRefused { .. } => self.tally.publishes_in += 1,
+            Event::Publish(_) | Event::TooLarge { .. } | Event::PublishRefused { .. } => {
+                self.tally.publishes_in += 1;
+            }
             Event::Acknowledged {
                 packet: PacketType::PubAck,
                 ..
@@ -361,7 +363,11 @@ impl<I: Intakes> Driver<I> {
             _ => {}
         }
         match event {
-            Event::Publish(publish) => self.on_publish(publish),
+            Event::Publish(publish) => self.on_publish(publish, None),
+            Event::TooLarge {
+                publish,
+                payload_bytes,
+            } => self.on_publish(publish, Some(payload_bytes)),
             Event::PublishRefused {
                 packet_id,
                 qos,

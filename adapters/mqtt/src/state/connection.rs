@@ -20,8 +20,8 @@ use super::inflight::{Release, WindowFull};
 use super::{Peer, Terms};
 use crate::codec::{
     Ack, Auth, AuthProperties, ClientId, Connack, Connect, Decoded, Decoder, Disconnect,
-    EncodeError, Encoder, Hop, Limits, Packet, PacketId, PacketType, Publish, QoS, ReasonCode,
-    Role, Subscribe, Unsubscribe, Utf8Bytes, Version, Violation,
+    EncodeError, Encoder, Head, Hop, Limits, Packet, PacketId, PacketType, Publish, QoS,
+    ReasonCode, Role, Subscribe, Trim, Unsubscribe, Utf8Bytes, Version, Violation,
 };
 
 /// A PUBACK without reason code and properties.
@@ -55,6 +55,8 @@ pub struct Connection {
     terms: Terms,
     decoder: Decoder,
     phase: Phase,
+    /// Set while the payload of an oversized message is being discarded.
+    trim: Option<Box<Trim>>,
 }
 
 #[derive(Debug)]
@@ -81,6 +83,14 @@ pub enum Event {
     /// A message with its topic in place. Once its fate is known, QoS 1: [`Connection::puback`], QoS 2:
     /// [`Connection::pubrec`]. A QoS 2 message may come again; what is known of its identifier decides. [mqtt 4.5]
     Publish(Publish),
+    /// A message above the packet limit from an MQTT 3.1.1 client, which cannot be told the limit
+    /// and would send it again after a disconnect.
+    TooLarge {
+        /// The message without its payload.
+        publish: Publish,
+        /// The size of the discarded payload.
+        payload_bytes: usize,
+    },
     /// A message that is refused by its form alone; nothing of it is counted as open. 5.0 with an identifier: write
     /// PUBACK or PUBREC with the violation's code. QoS 0: drop and count. 3.1.1: the listener's `legacy_refusal`.
     PublishRefused {
@@ -184,6 +194,7 @@ impl Connection {
             terms,
             decoder: Decoder::server(limits),
             phase: Phase::AwaitConnect { deadline },
+            trim: None,
         }
     }
 
@@ -205,6 +216,39 @@ impl Connection {
             }
             Phase::AwaitConnect { .. } | Phase::Challenged(_) | Phase::Connected(_) => {}
         }
+        if let Phase::Connected(open) = &mut self.phase
+            && self.decoder.version() == Some(Version::V311)
+        {
+            if let Some(trim) = &mut self.trim {
+                if !src.is_empty() {
+                    open.keep_alive.on_packet(now);
+                }
+                if !trim.skip(src) {
+                    return Ok(None);
+                }
+                self.trim = None;
+            }
+            let limit = usize::try_from(self.terms.max_packet_bytes.get()).unwrap_or(usize::MAX);
+            let mut trim = Trim::new(Version::V311, limit);
+            match trim.head(src) {
+                Head::Usual => {}
+                Head::Incomplete => return Ok(None),
+                Head::Of(mut head, payload_bytes) => {
+                    self.trim = Some(Box::new(trim));
+                    return Ok(match self.decode(&mut head, now)? {
+                        Some(Event::Publish(publish)) => Some(Event::TooLarge {
+                            publish,
+                            payload_bytes,
+                        }),
+                        event => event,
+                    });
+                }
+            }
+        }
+        self.decode(src, now)
+    }
+
+    fn decode(&mut self, src: &mut BytesMut, now: Instant) -> Result<Option<Event>, Violation> {
         match self.decoder.decode(src)? {
             Decoded::NeedMore(_) => Ok(None),
             Decoded::Packet(packet) => self.on_packet(packet, now).map(Some),
@@ -220,7 +264,7 @@ impl Connection {
         now: Instant,
         mut finished: impl FnMut(PacketId),
     ) -> u32 {
-        let Phase::Connected(open) = &mut self.phase else {
+        let (Phase::Connected(open), None) = (&mut self.phase, &self.trim) else {
             return 0;
         };
         let mut taken = 0u32;

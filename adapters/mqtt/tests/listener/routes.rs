@@ -492,6 +492,26 @@ async fn message_above_the_listener_limit_is_dead_lettered_by_its_route() {
     assert_eq!(probe.seen(), 0);
 }
 
+#[tokio::test]
+async fn mqtt_3_client_continues_after_a_message_above_the_packet_limit() {
+    let fabric = MemoryFabric::new();
+    fabric.keep_letters();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let mut config = config();
+    config.listeners[0].max_message_bytes = 2048;
+    config.ingress = vec![push("in", "in/#")];
+    let world = World::start(config, fabric.clone()).await;
+    let mut client = world.client_v4("v4").await;
+    // The discarded payload looks like PUBACKs.
+    for payload in [&[0x40, 2, 0, 1].repeat(50_000)[..], b"next"] {
+        let code = client.publish_acked("in/x", payload).await;
+        assert_eq!(code, ReasonCode::Success);
+    }
+    assert_eq!(probe.next().await.payload, "next");
+    let (letter, cause) = fabric.buried().remove(0);
+    assert_eq!((letter.payload.len(), cause), (0, DropCause::TooLarge));
+}
+
 /// What a route took over is seen through although its client left. [gateway rule 2]
 #[tokio::test]
 async fn route_calls_outlive_their_client() {

@@ -162,10 +162,12 @@ impl RouteLink {
     pub(super) fn reject_too_large(&mut self, message: ClientMessage<'_>) {
         let (serial, bytes) = (message.serial, message.publish.payload.len());
         let (envelope, _) = self.envelope(message);
-        let reason = format!(
-            "the payload of {bytes} bytes exceeds max_message_bytes of listener {:?}",
-            self.source.config.listener,
-        );
+        let payload = match bytes {
+            0 => "the payload, which was not kept,".to_owned(),
+            _ => format!("the payload of {bytes} bytes"),
+        };
+        let listener = &self.source.config.listener;
+        let reason = format!("{payload} exceeds max_message_bytes of listener {listener:?}");
         self.handle
             .reject(serial, envelope, DropCause::TooLarge, reason);
     }

@@ -124,3 +124,25 @@ async fn gateway_7_4_a_brokers_session_is_said_once() {
     peer.settle().await;
     world.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_route_of_a_broker_starts_a_stored_session() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let fabric = MemoryFabric::new();
+    let mut world = World::start_on(&store, broker(), fabric.clone(), Vec::new(), Vec::new()).await;
+    let mut peer = world.connected(false).await;
+    peer.settle().await;
+    assert!(peer.connect.as_ref().unwrap().clean_start);
+
+    fabric.add_ingress("in", Outcome::Receipt);
+    let config = next(vec![source("in", "a/#", 1)], Vec::new());
+    let renewal = world.renewer.prepare(&config, &fabric, &Same(&[]));
+    renewal.unwrap().commit();
+    assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    let mut peer = world.connected(false).await;
+    peer.hear_subscribe().await;
+    assert!(!peer.connect.unwrap().clean_start);
+    world.kill().await;
+    let stored = Stored::load(store).await.unwrap().take_brokers();
+    assert!(stored.has_filter("b", "gw", &config.sources[0].filter));
+}

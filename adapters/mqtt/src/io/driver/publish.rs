@@ -26,11 +26,19 @@ use crate::session::{Condition, Room, Token};
 const DETACH_BELOW: usize = 16 << 10;
 
 impl<I: Intakes> Driver<I> {
-    pub(super) fn on_publish(&mut self, mut publish: Publish) -> Result<(), End> {
+    /// Handles a PUBLISH. `skipped_bytes` is the size of a payload that was too large to be read.
+    pub(super) fn on_publish(
+        &mut self,
+        mut publish: Publish,
+        skipped_bytes: Option<usize>,
+    ) -> Result<(), End> {
         if publish.dup {
             self.host.metrics.dup_in.add(1);
         }
-        if self.pace.spend(publish.payload.len(), self.now) {
+        if self
+            .pace
+            .spend(skipped_bytes.unwrap_or(publish.payload.len()), self.now)
+        {
             return Err(End::told(Closed::Limit, ReasonCode::MessageRateTooHigh));
         }
         let qos = publish.qos;
@@ -55,7 +63,7 @@ impl<I: Intakes> Driver<I> {
                 return Ok(());
             }
         };
-        let (verdict, offered) = match self.judge(&mut publish) {
+        let (verdict, offered) = match self.judge(&mut publish, skipped_bytes.is_some()) {
             Ok(()) => self.hand_out(publish, serial, everybody),
             Err(refused) => {
                 self.tell_refused(refused, Some(&publish.topic));
@@ -128,7 +136,7 @@ impl<I: Intakes> Driver<I> {
     }
 
     /// Grants, payload format, reserved names.
-    fn judge(&mut self, publish: &mut Publish) -> Result<(), RefusedPublish> {
+    fn judge(&mut self, publish: &mut Publish, is_skipped: bool) -> Result<(), RefusedPublish> {
         let access = self.attached.access();
         let granted = access.may_publish(&publish.topic)
             && (!publish.retain || access.may_retain(&publish.topic));
@@ -142,7 +150,7 @@ impl<I: Intakes> Driver<I> {
             let code = ReasonCode::PayloadFormatInvalid;
             return Err(RefusedPublish::new(code, Cause::Malformed));
         }
-        if publish.payload.len() > self.host.config.max_message_bytes {
+        if is_skipped || publish.payload.len() > self.host.config.max_message_bytes {
             return Err(RefusedPublish::new(
                 ReasonCode::QuotaExceeded,
                 Cause::TooLarge,
