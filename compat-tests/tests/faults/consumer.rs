@@ -1,11 +1,13 @@
 //! Clients that receive flows. They record each message before they acknowledge it.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use fe2o3_amqp::types::messaging::Data;
 use fe2o3_amqp::{Receiver, Session};
 use futures_util::StreamExt;
-use lapin::options::BasicConsumeOptions;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions};
 use lapin::types::FieldTable;
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::mqttbytes::v5::PublishProperties;
@@ -14,11 +16,11 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weida::{IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
-use weida_zmq::{Security, SocketOptions, SubSocket};
+use weida_zmq::{PullSocket, Security, SocketOptions, SubSocket};
 
+use crate::ClientResult;
 use crate::flow::Flows;
-use crate::producer::{amqp10_connection, mqtt_options, weida_client};
-use crate::{ClientResult, rabbit};
+use crate::producer::{amqp10_connection, mqtt_options, nats_client, weida_client, with_channel};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Consumer {
@@ -26,8 +28,10 @@ pub(crate) enum Consumer {
     Mqtt(SocketAddr, &'static str),
     /// An MQTT 5 client with a persistent session and one filter.
     MqttSession(SocketAddr, &'static str),
-    /// A NATS client that reads a stream from its start.
-    Stream(SocketAddr, &'static str),
+    /// A NATS client that reads a stream, and the number of messages that it has read.
+    Stream(SocketAddr, &'static str, Arc<AtomicU64>),
+    /// A NATS client that subscribes to a subject.
+    Subject(SocketAddr, &'static str),
     /// An AMQP 0-9-1 client that reads a queue.
     Queue(SocketAddr, &'static str),
     /// An AMQP 1.0 client that receives from an address.
@@ -38,6 +42,8 @@ pub(crate) enum Consumer {
     Subscribe(String),
     /// A ZeroMQ SUB socket that connects and subscribes to a prefix.
     Zmq(SocketAddr, Security, &'static str),
+    /// A ZeroMQ PULL socket that binds.
+    ZmqPull(SocketAddr),
 }
 
 impl Consumer {
@@ -52,11 +58,15 @@ impl Consumer {
             match self {
                 Self::Mqtt(broker, filter) => mqtt(*broker, filter, false, flows).await,
                 Self::MqttSession(broker, filter) => mqtt(*broker, filter, true, flows).await,
-                Self::Stream(server, name) => stream(*server, name, flows).await,
-                Self::Queue(broker, name) => queue(*broker, name, flows).await,
+                Self::Stream(server, name, read) => stream(*server, name, read, flows).await,
+                Self::Subject(server, filter) => subject(*server, filter, flows).await,
+                Self::Queue(broker, name) => {
+                    with_channel(*broker, |channel| queue(channel, name, flows)).await
+                }
                 Self::Link(listener, address) => link(*listener, address, flows).await,
                 Self::Pull(address, tls, path) => pull(*address, tls, path, flows, leave).await,
                 Self::Subscribe(url) => subscribe(url, flows).await,
+                Self::ZmqPull(address) => zmq_pull(*address, flows).await,
                 Self::Zmq(address, security, prefix) => {
                     zmq(*address, security, prefix, flows).await
                 }
@@ -111,32 +121,45 @@ pub(crate) async fn jetstream(client: &async_nats::Client, api: &str, body: Valu
     }
 }
 
-async fn stream(server: SocketAddr, name: &str, flows: &Flows) -> ClientResult {
-    let client = async_nats::connect(server.to_string()).await?;
+async fn stream(server: SocketAddr, name: &str, read: &AtomicU64, flows: &Flows) -> ClientResult {
+    let (client, lost) = nats_client(server).await?;
     let inbox = client.new_inbox();
     let mut messages = client.subscribe(inbox.clone()).await?;
-    let config = json!({ "deliver_subject": inbox, "ack_policy": "none", "deliver_policy": "all" });
+    let config = json!({
+        "deliver_subject": inbox,
+        "ack_policy": "none",
+        "deliver_policy": "by_start_sequence",
+        "opt_start_seq": read.load(Ordering::Relaxed) + 1,
+    });
     let request = json!({ "stream_name": name, "config": config });
-    jetstream(&client, &format!("CONSUMER.CREATE.{name}"), request).await?;
+    let receive = async {
+        jetstream(&client, &format!("CONSUMER.CREATE.{name}"), request).await?;
+        while let Some(message) = messages.next().await {
+            flows.arrived(&message.payload);
+            read.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    };
+    lost.run_until_cancelled(receive).await.unwrap_or(Ok(()))
+}
+
+async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> ClientResult {
+    let client = async_nats::connect(server.to_string()).await?;
+    let mut messages = client.subscribe(filter).await?;
     while let Some(message) = messages.next().await {
         flows.arrived(&message.payload);
     }
     Ok(())
 }
 
-async fn queue(broker: SocketAddr, name: &str, flows: &Flows) -> ClientResult {
-    let client = rabbit::Client::connect(broker.port()).await;
-    let options = BasicConsumeOptions {
-        no_ack: true,
-        ..BasicConsumeOptions::default()
-    };
-    let arguments = FieldTable::default();
-    let consumer = client
-        .channel
-        .basic_consume(name.into(), "".into(), options, arguments);
+async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> ClientResult {
+    let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+    let consumer = channel.basic_consume(name.into(), "".into(), options, arguments);
     let mut deliveries = consumer.await?;
     while let Some(delivery) = deliveries.next().await {
-        flows.arrived(&delivery?.data);
+        let delivery = delivery?;
+        flows.arrived(&delivery.data);
+        delivery.acker.ack(BasicAckOptions::default()).await?;
     }
     Ok(())
 }
@@ -196,6 +219,14 @@ async fn subscribe(url: &str, flows: &Flows) -> ClientResult {
     subscriber.connect(url).await?;
     loop {
         flows.arrived(&subscriber.recv().await?.collect(1024).await?);
+    }
+}
+
+async fn zmq_pull(address: SocketAddr, flows: &Flows) -> ClientResult {
+    let socket = PullSocket::new(&weida_zmq::Context::new())?;
+    socket.bind(format!("tcp://{address}"))?;
+    loop {
+        flows.arrived(socket.recv().await?.frames().last().unwrap());
     }
 }
 

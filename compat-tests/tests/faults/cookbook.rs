@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -81,7 +82,7 @@ impl Recipe {
                 }
                 "url" => {
                     let (scheme, address) = match protocol {
-                        "mqtt" => ("mqtt", self.deployment.mosquitto().await),
+                        "mqtt" => ("mqtt", self.deployment.mosquitto(name).await),
                         "nats" => ("nats", servers.nats),
                         "amqp091" => ("amqp", servers.rabbit),
                         "zmq" => ("tcp", free_address()),
@@ -158,7 +159,7 @@ impl Recipe {
             5 => (
                 flow(AtLeastOnce),
                 reading("site"),
-                Consumer::Mqtt(at("centre"), "site-7/#"),
+                Consumer::MqttSession(at("centre"), "site-7/#"),
             ),
             6 => (
                 flow(AtMostOnce),
@@ -168,7 +169,7 @@ impl Recipe {
             8 => (
                 flow(AtLeastOnce),
                 Producer::Mqtt(at("shop"), "orders/1".to_owned()),
-                Consumer::Mqtt(at("warehouse"), "orders/#"),
+                Consumer::MqttSession(at("warehouse"), "orders/#"),
             ),
             9 => {
                 let (address, tls) = peer.unwrap();
@@ -202,7 +203,7 @@ impl Recipe {
                 (
                     flow(AtLeastOnce),
                     producer,
-                    Consumer::Stream(at("nats"), "UPLOADS"),
+                    Consumer::Stream(at("nats"), "UPLOADS", Arc::default()),
                 )
             }
             14 => {

@@ -13,10 +13,11 @@ use tokio_util::sync::CancellationToken;
 use weida::{Identity, ServerTls};
 use weida_testkit::{TcpRelay, UdpRelay};
 
+use crate::ClientResult;
+use crate::broker::{Broker, Mosquitto};
 use crate::consumer::Consumer;
 use crate::flow::{Flow, Flows};
 use crate::gateway::{Gateway, free_address};
-use crate::mosquitto::{self, Mosquitto};
 use crate::producer::Producer;
 
 /// The one-way delay of a link. It keeps messages in flight long enough for faults to hit them.
@@ -71,7 +72,8 @@ pub(crate) struct Deployment {
     /// Changes whenever a gateway has restarted.
     pub(crate) restarts: watch::Sender<()>,
     clients: JoinSet<()>,
-    brokers: Vec<Mosquitto>,
+    /// The brokers that may be restarted.
+    pub(crate) brokers: BTreeMap<String, Broker>,
     pub(crate) folder: TempDir,
 }
 
@@ -84,16 +86,16 @@ impl Deployment {
             presence: BTreeMap::new(),
             restarts: watch::Sender::new(()),
             clients: JoinSet::new(),
-            brokers: Vec::new(),
+            brokers: BTreeMap::new(),
             folder: tempfile::tempdir().unwrap(),
         }
     }
 
-    /// Starts a Mosquitto without a queue limit, as the cookbook asks for.
-    pub(crate) async fn mosquitto(&mut self) -> SocketAddr {
-        let broker = mosquitto::start("set_tcp_nodelay true").await;
+    pub(crate) async fn mosquitto(&mut self, name: &str) -> SocketAddr {
+        let broker = Box::new(Mosquitto::start().await);
         let address = broker.address;
-        self.brokers.push(broker);
+        self.brokers
+            .insert(name.to_owned(), Broker::Mosquitto(broker));
         address
     }
 
@@ -151,8 +153,11 @@ impl Deployment {
     pub(crate) fn observe(&mut self, name: &str, consumer: Consumer) {
         let flows = self.flows.at(name);
         self.clients.spawn(async move {
-            let result = consumer.run(&flows, &CancellationToken::new()).await;
-            panic!("{consumer:?} ended: {result:?}");
+            loop {
+                // Errors are expected: the broker is sometimes down.
+                let _: ClientResult = consumer.run(&flows, &CancellationToken::new()).await;
+                sleep(RECONNECT).await;
+            }
         });
     }
 

@@ -32,6 +32,11 @@ enum Fault {
     Edit,
     /// Ends a gateway with this signal, edits its routes and starts it again.
     Restart(Signal),
+    /// Kills a gateway, edits its routes and starts it again, all while some links are silent and
+    /// some consumers are absent, so that there is a backlog.
+    KillInOutage,
+    /// Restarts the broker at this index.
+    RestartBroker(usize),
     /// Resets the connections of some links.
     Cut,
     /// Discards the traffic of some links for a while.
@@ -47,7 +52,7 @@ const HARSH: &[Fault] = &[
     Fault::Pause,
     Fault::Edit,
     Fault::Restart(Signal::Kill),
-    Fault::Restart(Signal::Kill),
+    Fault::KillInOutage,
     Fault::Restart(Signal::Term),
     Fault::Cut,
     Fault::Cut,
@@ -134,11 +139,15 @@ impl Driver {
         self.inject_all(GENTLE.repeat(rounds.div_ceil(2))).await?;
         self.verify().await?;
         self.lost_connections = true;
-        self.inject_all(HARSH.repeat(rounds)).await?;
+        let mut faults = HARSH.repeat(rounds);
+        for _ in 0..rounds.div_ceil(2) {
+            faults.extend((0..self.deployment.brokers.len()).map(Fault::RestartBroker));
+        }
+        self.inject_all(faults).await?;
         if let Some(routes) = &mut self.routes {
             routes.restore_removed();
             self.deployment.gateways[0].configure(&routes.config());
-            self.deployment.gateways[0].api("POST", "reload").await?;
+            self.deployment.gateways[0].reload().await?;
         }
         self.verify().await?;
         for gateway in &mut self.deployment.gateways {
@@ -203,28 +212,36 @@ impl Driver {
             }
             Fault::Reload => {
                 self.note(fault, &name);
-                self.deployment.gateways[index]
-                    .api("POST", "reload")
-                    .await?;
+                self.deployment.gateways[index].reload().await?;
             }
             Fault::Edit => {
-                let edits = self.edit_routes();
-                self.note(fault, &edits);
-                self.deployment.gateways[0].api("POST", "reload").await?;
+                self.note(fault, "");
+                self.edit_routes();
+                self.deployment.gateways[0].reload().await?;
             }
             Fault::Restart(signal) => {
-                let edits = if index == 0 {
-                    self.edit_routes()
-                } else {
-                    String::new()
-                };
-                self.note(fault, &format!("{name} {edits}"));
-                self.deployment.gateways[index].stop(signal).await?;
+                self.note(fault, &name);
+                self.restart(index, signal, moment).await?;
+            }
+            Fault::KillInOutage => {
+                let (silent, absent) = (links.join(" "), consumers.join(" "));
+                self.note(
+                    fault,
+                    &format!("{name}; silent: {silent}; absent: {absent}"),
+                );
+                self.each_link(&links, |link| link.set_silent(true));
+                self.set_present(&consumers, false);
+                sleep(outage).await;
+                self.restart(index, Signal::Kill, moment).await?;
                 sleep(moment).await;
-                self.deployment.gateways[index].start().await?;
-                if index == 0 {
-                    self.deployment.restarts.send_replace(());
-                }
+                self.set_present(&consumers, true);
+                self.each_link(&links, |link| link.set_silent(false));
+            }
+            Fault::RestartBroker(broker) => {
+                let name = self.deployment.brokers.keys().nth(broker).unwrap().clone();
+                self.note(fault, &name);
+                let broker = self.deployment.brokers.get_mut(&name).unwrap();
+                Box::pin(broker.restart()).await;
             }
             Fault::Cut => {
                 self.note(fault, &links.join(" "));
@@ -242,6 +259,24 @@ impl Driver {
                 self.outage(&consumers, outage).await?;
                 self.set_present(&consumers, true);
             }
+        }
+        Ok(())
+    }
+
+    async fn restart(
+        &mut self,
+        index: usize,
+        signal: Signal,
+        down: Duration,
+    ) -> Result<(), String> {
+        self.deployment.gateways[index].stop(signal).await?;
+        if index == 0 {
+            self.edit_routes();
+        }
+        sleep(down).await;
+        self.deployment.gateways[index].start().await?;
+        if index == 0 {
+            self.deployment.restarts.send_replace(());
         }
         Ok(())
     }
@@ -280,13 +315,12 @@ impl Driver {
             .push(format!("{seconds:6.1} s  {fault:?} {target}"));
     }
 
-    fn edit_routes(&mut self) -> String {
-        let Some(routes) = &mut self.routes else {
-            return String::new();
-        };
-        let edits = routes.edit(&mut self.rng);
-        self.deployment.gateways[0].configure(&routes.config());
-        edits
+    /// Edits the first gateway's file, and adds the edits to the last fault of the history.
+    fn edit_routes(&mut self) {
+        if let Some(routes) = &mut self.routes {
+            *self.history.last_mut().unwrap() += &format!(" {}", routes.edit(&mut self.rng));
+            self.deployment.gateways[0].configure(&routes.config());
+        }
     }
 
     /// Waits while `parts` are out of service, then requires that the other flows still progress.
@@ -365,6 +399,10 @@ impl Driver {
             for letter in gateway.list("deadletters?payload=1&").await? {
                 let payload = letter["payload"].as_str().unwrap_or_default();
                 let (flow, number) = parse(payload.as_bytes()).unwrap_or_default();
+                // The broker had queued it for a route that an edit removed.
+                if flow == "mosquitto-rabbit-spare" && letter["cause"] == "bad_name" {
+                    continue;
+                }
                 let numbers = dead.entry(flow.to_owned()).or_default();
                 numbers.push(number);
                 // A message can be in flight at several connection losses in a row, but rarely.

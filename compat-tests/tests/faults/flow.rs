@@ -97,7 +97,9 @@ impl Flow {
         let (firsts, duplicates): (Vec<_>, Vec<_>) =
             checked.partition(|number| seen.insert(*number));
         let mut violations = Vec::new();
+        // If a flow may lose a message, its first arrival can be a late redelivery by the source.
         if self.ordered
+            && (self.guarantee == Guarantee::AtLeastOnce || !lost_connections)
             && let Some(pair) = firsts.windows(2).find(|pair| pair[0] > pair[1])
         {
             violations.push(format!("{} arrived before {}", pair[0], pair[1]));

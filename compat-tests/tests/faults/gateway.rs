@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida::Identity;
@@ -19,15 +19,14 @@ use crate::world::PATIENCE;
 
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
 
+/// Returns an address on 127.0.0.2 that stays free for TCP and UDP while its server is down.
+///
+/// The same port remains bound on 127.0.0.1, so the system assigns it to no other socket.
 pub(crate) fn free_address() -> SocketAddr {
-    static RESERVED: std::sync::Mutex<Vec<TcpSocket>> = std::sync::Mutex::new(Vec::new());
-    let address = FreePort::take().unwrap().release().unwrap();
-    // A bound socket that does not listen lets the gateway listen on the port, and keeps the system
-    // from assigning it again before the gateway starts or while it is down.
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind(address).unwrap();
-    RESERVED.lock().unwrap().push(socket);
+    static RESERVED: Mutex<Vec<FreePort>> = Mutex::new(Vec::new());
+    let port = FreePort::take().unwrap();
+    let address = ([127, 0, 0, 2], port.port().unwrap()).into();
+    RESERVED.lock().unwrap().push(port);
     address
 }
 
@@ -123,6 +122,18 @@ impl Gateway {
         let response = timeout(PATIENCE, self.call(method, path)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
         response.map_err(|error| format!("{}: {method} {path}: {error}", self.name))
+    }
+
+    /// Reloads the configuration. The gateway gives up reading it after 10 s, which a busy machine
+    /// can exceed, so that error is retried.
+    pub(crate) async fn reload(&self) -> Result<(), String> {
+        let mut retries = 0;
+        loop {
+            match self.api("POST", "reload").await {
+                Err(error) if error.contains("reload timed out") && retries < 3 => retries += 1,
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// Returns the first page of a list of the admin API.

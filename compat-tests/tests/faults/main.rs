@@ -6,9 +6,13 @@
 //! - A message that was acknowledged to its producer arrives, or is a dead letter.
 //! - The first copies of a flow's messages arrive in order.
 //! - No message arrives twice until a connection is lost.
-//! - Only poison messages become dead letters, since no destination here rejects anything.
+//! - Only poison messages and those of a removed route become dead letters, since no destination
+//!   here rejects anything.
 //! - A fault stalls only the flows that it touches, and all flows recover.
 //! - The counters of every route balance.
+//!
+//! The faults include restarts of the brokers. The long tier (`WEIDA_LONG`) adds kills of RabbitMQ
+//! and outages that outlast every default timer.
 //!
 //! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
@@ -16,15 +20,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
+mod broker;
 mod consumer;
 mod cookbook;
 mod deployment;
 mod driver;
 mod flow;
 mod gateway;
-#[expect(dead_code, reason = "shared with the benchmarks")]
-#[path = "../../benches/shared/mosquitto.rs"]
-mod mosquitto;
 mod pairs;
 mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]

@@ -1,6 +1,8 @@
-//! One gateway with a blocking and a spilling route for every pair of source and destination.
+//! One gateway with a route for every pair of source and destination. An at-least-once pair has
+//! two: one that blocks and one that spills.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -8,6 +10,7 @@ use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
 use serde_json::json;
 use weida_testkit::{NatsServer, NatsVersion};
 
+use crate::broker::Broker;
 use crate::consumer::{Consumer, jetstream};
 use crate::deployment::Deployment;
 use crate::driver;
@@ -31,8 +34,11 @@ const SOURCES: &[(&str, &str)] = &[
          provision = 'update'",
     ),
     ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
+    ("rabbit10", "broker = 'rabbit10', address = '/queues/NAME'"),
     ("weida", "weida = '/NAME', pattern = 'pull'"),
     ("amqp10", "listen = 'amqp10', address = 'in-NAME'"),
+    ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
+    ("zmq", "socket = 'NAME'"),
 ];
 
 /// The name and `to` of each destination. Its link and its consumer have the same name.
@@ -46,12 +52,18 @@ const DESTINATIONS: &[(&str, &str)] = &[
         "rabbit",
         "broker = 'rabbit', exchange = '', routing_key = 'out'",
     ),
+    ("rabbit10", "broker = 'rabbit10', address = '/queues/out10'"),
     ("hub", "weida = 'HUB/in', pattern = 'push'"),
     ("peer", "weida = 'PEER/in', pattern = 'push'"),
     ("session", "listen = 'mqtt', topic = 'session/NAME'"),
     ("clean", "listen = 'mqtt', topic = 'clean/NAME'"),
     ("receiver", "listen = 'amqp10', address = 'out-NAME'"),
+    ("subject", "broker = 'subject', subject = 'core.out.NAME'"),
+    ("zmq", "socket = 'zmq'"),
 ];
+
+/// The sources and destinations that have no acknowledgements.
+const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
 
 /// Settings that a route edit adds.
 const TUNINGS: &[&str] = &[
@@ -123,7 +135,7 @@ impl RouteTable {
                     route.is_wide = true;
                     "widen"
                 }
-                1 => {
+                1 if !route.is_at_most_once() => {
                     route.spills = !route.spills;
                     "toggle spill"
                 }
@@ -150,8 +162,13 @@ impl RouteTable {
 }
 
 impl Route {
+    fn is_at_most_once(&self) -> bool {
+        AT_MOST_ONCE.contains(&self.source) || AT_MOST_ONCE.contains(&self.destination)
+    }
+
     fn flow(&self) -> Flow {
         let guarantee = match (self.source, self.destination) {
+            _ if self.is_at_most_once() => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_spare => Guarantee::WhileSubscribed,
             ("listener" | "mosquitto", "clean") => Guarantee::WhileSubscribed,
@@ -161,6 +178,7 @@ impl Route {
         flow.ordered = self.destination != "peer";
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
+            "zmq" => "zmq-in",
             source => source,
         };
         flow.path = [&self.name, source, self.destination]
@@ -182,24 +200,26 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
                 // After a kill, the server redelivers only after this time. The default is 30 s.
                 from += ", ack_wait = '5s'";
             }
-            let has_spare = *destination == "rabbit" && from.starts_with("broker");
-            for kind in ["block", "spill"]
-                .into_iter()
-                .chain(has_spare.then_some("spare"))
-            {
-                routes.push(Route {
-                    name: format!("{source}-{destination}-{kind}"),
-                    source,
-                    destination,
-                    from: from.clone(),
-                    to: to.replace("HUB", hub).replace("PEER", peer),
-                    spills: kind == "spill",
-                    is_wide: false,
-                    tuning: "",
-                    is_spare: kind == "spare",
-                    is_removed: false,
-                });
+            let route = |kind: &str| Route {
+                name: format!("{source}-{destination}-{kind}"),
+                source,
+                destination,
+                from: from.clone(),
+                to: to.replace("HUB", hub).replace("PEER", peer),
+                spills: kind == "spill",
+                is_wide: false,
+                tuning: "",
+                is_spare: kind == "spare",
+                is_removed: false,
+            };
+            let first = route("block");
+            if !first.is_at_most_once() {
+                routes.push(route("spill"));
+                if *destination == "rabbit" && from.starts_with("broker") {
+                    routes.push(route("spare"));
+                }
             }
+            routes.push(first);
         }
     }
     routes
@@ -207,8 +227,10 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_pair_keeps_its_guarantees_under_faults() {
-    let (nats_server, rabbit_server) =
-        tokio::join!(NatsServer::start(NatsVersion::Current), Rabbit::start());
+    let (nats_server, rabbit_server) = tokio::join!(
+        NatsServer::start(NatsVersion::Current),
+        Rabbit::start_version_4()
+    );
     let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
     let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
     let nats_client = async_nats::connect(nats_server.url()).await.unwrap();
@@ -219,10 +241,23 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     }
     let rabbit_client = rabbit_server.client().await;
     rabbit_client.queue("out").await;
+    rabbit_client.queue("out10").await;
 
     let mut deployment = Deployment::new();
-    let (mosquitto_in, mosquitto) = (deployment.mosquitto().await, deployment.mosquitto().await);
-    let [mqtt, amqp10, weida, hub_weida] = [(); 4].map(|()| free_address());
+    let brokers = &mut deployment.brokers;
+    brokers.insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
+    let mut rabbit_server = Some(Broker::Rabbit(Box::new(rabbit_server)));
+    // RabbitMQ takes too long to restart for the short tier.
+    if is_long() {
+        brokers.extend(
+            rabbit_server
+                .take()
+                .map(|broker| ("rabbit".to_owned(), broker)),
+        );
+    }
+    let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
+    let mosquitto = deployment.mosquitto("mosquitto").await;
+    let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
     let gateway = Gateway::new(deployment.folder.path(), "gateway");
     let hub = Gateway::new(deployment.folder.path(), "hub");
     let hub_url = deployment
@@ -233,6 +268,9 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let to_mosquitto = deployment.tcp_link("mosquitto", mosquitto).await;
     let to_nats = deployment.tcp_link("nats", nats).await;
     let to_rabbit = deployment.tcp_link("rabbit", rabbit).await;
+    let to_rabbit10 = deployment.tcp_link("rabbit10", rabbit).await;
+    let to_zmq = deployment.tcp_link("zmq", zmq).await;
+    let to_subject = deployment.tcp_link("subject", nats).await;
 
     hub.configure(&format!(
         "listen = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
@@ -245,6 +283,46 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
          from = {{ weida = '/in', pattern = 'pull' }}
          to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}"
     ));
+    let routes = all_routes(&hub_url, &peer_url);
+    let mut zmq_sources = String::new();
+    for route in &routes {
+        let name = &route.name;
+        let producer = match route.source {
+            "listener" => Producer::Mqtt(mqtt, format!("in/{name}/a")),
+            "mosquitto" => Producer::Mqtt(mosquitto_in, format!("in/{name}/a")),
+            "nats" => Producer::Stream(nats, format!("in.{name}.a")),
+            "rabbit" | "rabbit10" => {
+                rabbit_client.queue(name).await;
+                Producer::Queue(rabbit, name.clone())
+            }
+            "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
+            "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
+            "subject" => Producer::Subject(nats, format!("core.in.{name}")),
+            "zmq" => {
+                let address = free_address();
+                zmq_sources += &format!(
+                    "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', url = 'tcp://{address}' }},\n"
+                );
+                Producer::ZmqPush(address)
+            }
+            source => panic!("source {source} has no producer"),
+        };
+        deployment.produce(route.flow(), producer);
+        if route.destination == "receiver" {
+            deployment.consume("receiver", Consumer::Link(amqp10, format!("out-{name}")));
+        }
+    }
+    deployment.observe("mosquitto", Consumer::MqttSession(mosquitto, "out/#"));
+    deployment.observe("hub", Consumer::MqttSession(mosquitto, "hub/#"));
+    deployment.observe("nats", Consumer::Stream(nats, "out", Arc::default()));
+    deployment.observe("subject", Consumer::Subject(nats, "core.out.>"));
+    deployment.observe("rabbit", Consumer::Queue(rabbit, "out"));
+    deployment.observe("rabbit10", Consumer::Queue(rabbit, "out10"));
+    deployment.observe("zmq", Consumer::ZmqPull(zmq));
+    deployment.consume("peer", Consumer::Pull(peer, peer_tls, "/in"));
+    deployment.consume("session", Consumer::MqttSession(mqtt, "session/#"));
+    deployment.consume("clean", Consumer::Mqtt(mqtt, "clean/#"));
+
     let preamble = format!(
         "listen = [
            {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], anonymous_sessions = true }},
@@ -260,45 +338,21 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
            {{ name = 'mosquitto-in', protocol = 'mqtt', url = 'mqtt://{to_mosquitto_in}' }},
            {{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{to_mosquitto}' }},
            {{ name = 'nats', protocol = 'nats', url = 'nats://{to_nats}' }},
+           {{ name = 'subject', protocol = 'nats', url = 'nats://{to_subject}' }},
            {{ name = 'rabbit', protocol = 'amqp091', url = 'amqp://{to_rabbit}' }},
+           {{ name = 'rabbit10', protocol = 'amqp10', url = 'amqp://{to_rabbit10}' }},
+           {{ name = 'zmq', protocol = 'zmq', pattern = 'push', url = 'tcp://{to_zmq}' }},
+           {zmq_sources}
          ]
          [gateway]
          data_dir = 'data'\n"
     );
-    let routes = all_routes(&hub_url, &peer_url);
-    for route in &routes {
-        let name = &route.name;
-        let producer = match route.source {
-            "listener" => Producer::Mqtt(mqtt, format!("in/{name}/a")),
-            "mosquitto" => Producer::Mqtt(mosquitto_in, format!("in/{name}/a")),
-            "nats" => Producer::Stream(nats, format!("in.{name}.a")),
-            "rabbit" => {
-                rabbit_client.queue(name).await;
-                Producer::Queue(rabbit, name.clone())
-            }
-            "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
-            "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
-            source => panic!("source {source} has no producer"),
-        };
-        deployment.produce(route.flow(), producer);
-        if route.destination == "receiver" {
-            deployment.consume("receiver", Consumer::Link(amqp10, format!("out-{name}")));
-        }
-    }
-    deployment.observe("mosquitto", Consumer::Mqtt(mosquitto, "out/#"));
-    deployment.observe("hub", Consumer::Mqtt(mosquitto, "hub/#"));
-    deployment.observe("nats", Consumer::Stream(nats, "out"));
-    deployment.observe("rabbit", Consumer::Queue(rabbit, "out"));
-    deployment.consume("peer", Consumer::Pull(peer, peer_tls, "/in"));
-    deployment.consume("session", Consumer::MqttSession(mqtt, "session/#"));
-    deployment.consume("clean", Consumer::Mqtt(mqtt, "clean/#"));
-
     let routes = RouteTable { preamble, routes };
     gateway.configure(&routes.config());
     deployment.gateways = vec![gateway, hub];
     let result = driver::run(deployment, Some(routes), driver::seed(), 2).await;
-    // The brokers would print their logs if they were dropped by the panic.
-    drop((nats_server, rabbit_server));
+    // RabbitMQ would print its log if it were dropped by the panic.
+    drop(rabbit_server);
     let summary = result.unwrap_or_else(|failure| panic!("{failure}"));
     report("faults over every pair of source and destination", &summary);
 }

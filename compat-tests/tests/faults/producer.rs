@@ -8,25 +8,26 @@ use fe2o3_amqp::sasl_profile::SaslProfile;
 use fe2o3_amqp::types::messaging::{Message, Properties};
 use fe2o3_amqp::types::primitives::Binary;
 use fe2o3_amqp::{Connection, Sender, Session};
-use futures_util::StreamExt;
-use lapin::BasicProperties;
-use lapin::options::BasicPublishOptions;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::{BasicProperties, Channel, ConnectionProperties};
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::mqttbytes::v5::PubAckReason;
 use rumqttc::v5::{AsyncClient, Event, Incoming, MqttOptions};
 use tokio::net::TcpStream;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use weida::{
     Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 
+use crate::ClientResult;
 use crate::flow::{Flow, Flows};
-use crate::{ClientResult, rabbit};
+use crate::world::PATIENCE;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;
 /// The time between bursts.
-const INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(700);
 /// A producer slows down when its consumer is this far behind, so that a slow machine can recover.
 const MAX_LAG: u64 = 150;
 
@@ -39,6 +40,8 @@ pub(crate) enum Producer {
     Mqtt(SocketAddr, String),
     /// A NATS client that publishes to a subject of a stream.
     Stream(SocketAddr, String),
+    /// A NATS client that publishes to a subject without acknowledgements.
+    Subject(SocketAddr, String),
     /// An AMQP 0-9-1 client that publishes to a queue.
     Queue(SocketAddr, String),
     /// An AMQP 1.0 client that sends to an address, with or without [`LOGIN`].
@@ -51,6 +54,8 @@ pub(crate) enum Producer {
     Publish(SocketAddr, ServerTls, &'static str, &'static str),
     /// A ZeroMQ PUB socket that binds and publishes on a topic.
     Zmq(SocketAddr, &'static str),
+    /// A ZeroMQ PUSH socket that binds.
+    ZmqPush(SocketAddr),
 }
 
 impl Producer {
@@ -65,7 +70,18 @@ impl Producer {
         match self {
             Self::Mqtt(broker, topic) => mqtt(*broker, topic, flow).await,
             Self::Stream(server, subject) => stream(*server, subject, flow).await,
-            Self::Queue(broker, name) => queue(*broker, name, flow).await,
+            Self::Subject(server, subject) => {
+                let client = async_nats::connect(server.to_string()).await?;
+                loop {
+                    for payload in next_burst(flow).await {
+                        client.publish(subject.clone(), payload.into()).await?;
+                        flow.acknowledge();
+                    }
+                }
+            }
+            Self::Queue(broker, name) => {
+                with_channel(*broker, |channel| queue(channel, name, flow)).await
+            }
             Self::Link(listener, address, login) => link(*listener, address, *login, flow).await,
             Self::Push(url) => push(url, flow).await,
             Self::Request(url) => request(url, flow, flows).await,
@@ -77,6 +93,18 @@ impl Producer {
                 loop {
                     for payload in next_burst(flow).await {
                         publisher.publish(topic, payload)?;
+                        flow.acknowledge();
+                    }
+                }
+            }
+            Self::ZmqPush(address) => {
+                let socket = weida_zmq::PushSocket::new(&weida_zmq::Context::new())?;
+                socket.bind(format!("tcp://{address}"))?;
+                loop {
+                    for payload in next_burst(flow).await {
+                        socket
+                            .send(weida_zmq::Message::multipart([payload]))
+                            .await?;
                         flow.acknowledge();
                     }
                 }
@@ -136,16 +164,29 @@ async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
     }
 }
 
+/// Connects to a NATS server. The token is cancelled when the connection is lost: the client
+/// reconnects by itself, but what it was waiting for never arrives.
+pub(crate) async fn nats_client(
+    server: SocketAddr,
+) -> ClientResult<(async_nats::Client, CancellationToken)> {
+    let lost = CancellationToken::new();
+    let token = lost.clone();
+    let options = async_nats::ConnectOptions::new().request_timeout(None);
+    let options = options.event_callback(move |event| {
+        if matches!(event, async_nats::Event::Disconnected) {
+            token.cancel();
+        }
+        std::future::ready(())
+    });
+    Ok((options.connect(server.to_string()).await?, lost))
+}
+
 async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> ClientResult {
-    let client = async_nats::connect(server.to_string()).await?;
-    let inbox = client.new_inbox();
-    let mut acks = client.subscribe(inbox.clone()).await?;
+    let (client, lost) = nats_client(server).await?;
     loop {
         for payload in next_burst(flow).await {
-            let subject = subject.to_owned();
-            let published = client.publish_with_reply(subject, inbox.clone(), payload.into());
-            published.await?;
-            let ack = acks.next().await.ok_or("the connection is closed")?;
+            let ack = lost.run_until_cancelled(client.request(subject.to_owned(), payload.into()));
+            let ack = ack.await.ok_or("the connection was lost")??;
             let ack: serde_json::Value = serde_json::from_slice(&ack.payload)?;
             if ack.get("error").is_some() {
                 return Err(ack.to_string().into());
@@ -155,17 +196,37 @@ async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> ClientResult 
     }
 }
 
-async fn queue(broker: SocketAddr, name: &str, flow: &Flow) -> ClientResult {
-    let client = rabbit::Client::connect(broker.port()).await;
+/// Connects to RabbitMQ and runs `work` on a channel until the connection is lost.
+pub(crate) async fn with_channel<F: Future<Output = ClientResult>>(
+    broker: SocketAddr,
+    work: impl FnOnce(Channel) -> F,
+) -> ClientResult {
+    let url = format!("amqp://guest:guest@{broker}/%2f");
+    let connecting = lapin::Connection::connect(&url, ConnectionProperties::default());
+    let connection = timeout(PATIENCE, connecting).await??;
+    // lapin does not fail every pending operation when the connection ends.
+    let lost = async {
+        while connection.status().connected() {
+            sleep(INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        result = async { work(connection.create_channel().await?).await } => result,
+        () = lost => Err("the connection was lost".into()),
+    }
+}
+
+async fn queue(channel: Channel, name: &str, flow: &Flow) -> ClientResult {
+    channel
+        .confirm_select(ConfirmSelectOptions::default())
+        .await?;
     loop {
         let mut confirms = Vec::new();
         for payload in next_burst(flow).await {
-            let (options, properties) =
-                (BasicPublishOptions::default(), BasicProperties::default());
+            let options = BasicPublishOptions::default();
+            let persistent = BasicProperties::default().with_delivery_mode(2);
             let (exchange, key, payload) = ("".into(), name.into(), payload.as_bytes());
-            let published = client
-                .channel
-                .basic_publish(exchange, key, options, payload, properties);
+            let published = channel.basic_publish(exchange, key, options, payload, persistent);
             confirms.push(published.await?);
         }
         for confirm in confirms {

@@ -1,0 +1,68 @@
+//! Brokers that keep what they acknowledged across a restart.
+
+use std::net::SocketAddr;
+
+use tempfile::TempDir;
+use weida_testkit::{NatsServer, Process, Ready};
+
+use crate::gateway::free_address;
+use crate::rabbit::Rabbit;
+use crate::world::PATIENCE;
+
+pub(crate) enum Broker {
+    Mosquitto(Box<Mosquitto>),
+    Nats(Box<NatsServer>),
+    Rabbit(Box<Rabbit>),
+}
+
+impl Broker {
+    /// Kills the broker and starts it again. Mosquitto is stopped with SIGTERM instead, because it
+    /// acknowledges messages before it saves them.
+    pub(crate) async fn restart(&mut self) {
+        match self {
+            Self::Mosquitto(broker) => {
+                assert!(broker.process.stop(PATIENCE).await.unwrap().success());
+                broker.process = Mosquitto::spawn(&broker.folder, broker.address).await;
+            }
+            Self::Nats(server) => server.kill_and_start_again().await,
+            Self::Rabbit(broker) => broker.crash_and_return().await,
+        }
+    }
+}
+
+pub(crate) struct Mosquitto {
+    pub(crate) address: SocketAddr,
+    process: Process,
+    folder: TempDir,
+}
+
+impl Mosquitto {
+    /// Starts a persistent Mosquitto without a queue limit, as the cookbook asks for.
+    pub(crate) async fn start() -> Self {
+        let (address, folder) = (free_address(), tempfile::tempdir().unwrap());
+        let config = format!(
+            "listener {} {}\nallow_anonymous true\nuser root\npersistence true\n\
+             max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\n",
+            address.port(),
+            address.ip(),
+        );
+        std::fs::write(folder.path().join("mosquitto.conf"), config).unwrap();
+        let process = Self::spawn(&folder, address).await;
+        Self {
+            address,
+            process,
+            folder,
+        }
+    }
+
+    async fn spawn(folder: &TempDir, address: SocketAddr) -> Process {
+        let path = std::env::var("PATH").unwrap_or_default();
+        let process = Process::builder("mosquitto")
+            .args(["-c", "mosquitto.conf"])
+            .env("PATH", format!("{path}:/usr/sbin"))
+            .current_dir(folder.path())
+            .ready(Ready::Port(address))
+            .ready_within(PATIENCE);
+        process.spawn().await.unwrap()
+    }
+}
