@@ -141,6 +141,12 @@ impl Completer {
         self.ends.engine().lock().core.is_pending(id)
     }
 
+    /// Adds one to the `attempt` of a message's next delivery. Call this before reporting as
+    /// unavailable a message that a consumer has received and failed to process.
+    pub fn count_attempt(&self, id: DeliveryId) {
+        self.ends.engine().lock().core.count_attempt(id);
+    }
+
     /// Reports the state of the connection to the destination.
     pub fn set_state(&self, state: ConnectionState) {
         self.ends.set_state(End::Sink, state);

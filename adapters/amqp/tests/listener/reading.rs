@@ -123,6 +123,29 @@ async fn messages_of_a_dead_receiver_go_to_the_next_one_in_order() {
 }
 
 #[tokio::test]
+async fn failed_delivery_increments_the_delivery_count() {
+    let (world, mut source) = start_route(&["1"], PATIENCE).await;
+    let mut client = Client::connect(world.addr).await;
+    client.receiver(0, "out", 10).await.unwrap();
+    let failed = DeliveryState::Modified {
+        delivery_failed: true,
+        undeliverable_here: false,
+    };
+    for (count, state) in [
+        (0, DeliveryState::Released),
+        (0, failed.clone()),
+        (1, failed),
+        (2, DeliveryState::Accepted),
+    ] {
+        let (id, message) = client.receive().await;
+        assert_eq!(message.header.delivery_count, count);
+        client.dispose(id, state).await;
+    }
+    all_delivered(&world, &mut source).await;
+    world.stop().await;
+}
+
+#[tokio::test]
 async fn releasing_or_detaching_spends_no_attempts() {
     let (world, mut source) = start_route(&["1"], PATIENCE).await;
     let mut client = Client::connect(world.addr).await;

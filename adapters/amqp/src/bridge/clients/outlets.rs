@@ -387,6 +387,9 @@ impl Outflow {
         } else if *said == Said::Lost {
             return self.fail(owed, Outcome::Indeterminate, what);
         } else {
+            if let (Owner::Route { id, .. }, false) = (&owed.owner, is_untouched) {
+                self.completer.count_attempt(*id);
+            }
             return self.fail(owed, Outcome::Unavailable, what);
         }
         self.wake();

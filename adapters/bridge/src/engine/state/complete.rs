@@ -112,6 +112,13 @@ impl RouteCore {
         matches!(state, Some(State::InFlight { serial, .. }) if serial == id.serial)
     }
 
+    pub(crate) fn count_attempt(&mut self, id: DeliveryId) {
+        if self.is_pending(id) {
+            let attempts = &mut self.entries[id.index].attempts;
+            *attempts = attempts.saturating_add(1);
+        }
+    }
+
     /// Handles the sink's outcome for a delivery.
     pub(crate) fn complete(
         &mut self,
