@@ -97,8 +97,11 @@ impl SourceHandle {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) {
+        // The filter cannot rule out a message that could not be read.
+        let is_readable = cause != DropCause::BadPayload && !remains.payload.is_empty();
         let mut offer = self.filter(tag, remains);
-        if !matches!(offer.verdict.as_deref(), Some((Outcome::Filtered, _))) {
+        let is_filtered = matches!(offer.verdict.as_deref(), Some((Outcome::Filtered, _)));
+        if !(is_readable && is_filtered) {
             offer.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
         }
         self.enqueue(offer);

@@ -266,8 +266,18 @@ impl Reader {
             return self.may_read_more || self.reads(name);
         }
         // If the two routes undo each other's renaming, an echo has its original name, so this is
-        // a new message with copied headers. If they do not, the name proves nothing.
-        self.reads(name) && !self.renames_back(name, envelope)
+        // a new message with copied headers. If they do not, only a fixed prefix can show that.
+        self.reads(name) && self.may_have_written(envelope) && !self.renames_back(name, envelope)
+    }
+
+    /// Returns false if this reader was the message's last route, but cannot have given it its
+    /// current topic.
+    fn may_have_written(&self, envelope: &Envelope) -> bool {
+        let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
+        let separator = self.route.topic.space().separator();
+        !last.is_some_and(|mark| self.mark.is_in(*mark))
+            || topic.syntax().separator() != separator
+            || format!("{}{separator}", topic.as_str()).starts_with(&literal_prefix(&self.route))
     }
 
     /// Returns whether this reader maps `name` to the current topic of `envelope`.

@@ -164,6 +164,7 @@ fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
         ["ba", B_TO_A[1], "broker = 'a', topic = 'b/{topic}'", ""],
     ]);
     assert!(gateway.filters("ba", "a/x", &gateway.publish("ab", "x")));
+    assert!(!gateway.filters("ba", "results/1", &gateway.publish("ab", "x")));
 }
 
 #[test]
