@@ -113,7 +113,6 @@ fn take_over(path: &Path) -> Result<(), IdentityError> {
         path: path.to_owned(),
         source,
     };
-    keep_gateway_id(path)?;
     let old = beside(path, "old");
     let _: std::io::Result<()> = std::fs::remove_file(&old); // or there was none
     // At no moment is there no key: a process that is killed here finds one of them.
@@ -122,31 +121,6 @@ fn take_over(path: &Path) -> Result<(), IdentityError> {
     let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
     info!(code = "LIF032", key = ?fingerprint.ok(), "switched to the rotated key");
     Ok(())
-}
-
-/// Saves the ID that the key at `path` gives the gateway, unless one is saved already.
-fn keep_gateway_id(path: &Path) -> Result<(), IdentityError> {
-    let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
-    let fingerprint = fingerprint.map_err(|source| IdentityError::Key {
-        path: path.to_owned(),
-        source,
-    })?;
-    if saved_gateway_id(path).is_some() {
-        return Ok(());
-    }
-    let id = u64::from_be_bytes(gateway_id(path, fingerprint).0);
-    let path = beside(path, "id");
-    let written = std::fs::File::create(&path).and_then(|mut file| {
-        std::io::Write::write_all(&mut file, format!("{id:016x}\n").as_bytes())?;
-        file.sync_all()
-    });
-    written.map_err(|source| IdentityError::Io { path, source })
-}
-
-fn saved_gateway_id(key_file: &Path) -> Option<GatewayId> {
-    let text = std::fs::read_to_string(beside(key_file, "id")).ok()?;
-    let id = u64::from_str_radix(text.strip_suffix('\n')?, 16).ok()?;
-    Some(GatewayId(id.to_be_bytes()))
 }
 
 fn beside(path: &Path, word: &str) -> PathBuf {
@@ -162,10 +136,7 @@ fn beside(path: &Path, word: &str) -> PathBuf {
 ///
 /// [`IdentityError::Exists`] when anything stands at `path`.
 pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
-    let fingerprint = write(path, "")?;
-    // A key that replaces no other starts a new installation.
-    let _: std::io::Result<()> = std::fs::remove_file(beside(path, "id"));
-    Ok(fingerprint)
+    write(path, "")
 }
 
 /// With some words before it, which no reader of a key looks at.
@@ -279,13 +250,48 @@ pub(crate) fn make_folder(folder: &Path) -> std::io::Result<()> {
     builder.create(folder)
 }
 
-/// Returns the gateway's ID: the first eight bytes of the fingerprint of its first key.
+/// Returns the gateway's ID, which is part of its default client IDs and consumer names.
 ///
-/// Default client IDs and consumer names contain it, so it does not change when the key is rotated.
-pub(crate) fn gateway_id(key_file: &Path, fingerprint: Fingerprint) -> GatewayId {
-    saved_gateway_id(key_file).unwrap_or_else(|| {
-        let mut id = [0; 8];
-        id.copy_from_slice(&fingerprint.as_bytes()[..8]);
-        GatewayId(id)
-    })
+/// The ID is the first eight bytes of the fingerprint of the gateway's first key. It is saved as
+/// `gateway.id` in `data_dir`, so that it outlives that key. If the key was just generated, as in a
+/// copied folder from which the key was removed, the ID is new too.
+///
+/// # Errors
+/// Fails if the file cannot be read or written, or does not contain an ID.
+pub(crate) fn gateway_id(
+    data_dir: &Path,
+    fingerprint: Fingerprint,
+    is_new_key: bool,
+) -> Result<GatewayId, IdentityError> {
+    let path = data_dir.join("gateway.id");
+    let io = |source| IdentityError::Io {
+        path: path.clone(),
+        source,
+    };
+    if !is_new_key && path.try_exists().map_err(io)? {
+        let text = std::fs::read_to_string(&path).map_err(io)?;
+        let id = u64::from_str_radix(text.trim(), 16).map_err(|_invalid| {
+            io(std::io::Error::other(
+                "expected 16 hexadecimal digits; restore or delete the file",
+            ))
+        })?;
+        return Ok(GatewayId(id.to_be_bytes()));
+    }
+    let mut id = [0; 8];
+    id.copy_from_slice(&fingerprint.as_bytes()[..8]);
+    let text = format!(
+        "{:016x}
+",
+        u64::from_be_bytes(id)
+    );
+    let saved = tempfile::NamedTempFile::new_in(data_dir).and_then(|mut file| {
+        std::io::Write::write_all(&mut file, text.as_bytes())?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(&path)?)
+    });
+    // A full disk must not prevent the start. The next start derives the same ID and tries again.
+    match saved {
+        Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(io(error)),
+        Ok(_) | Err(_) => Ok(GatewayId(id)),
+    }
 }

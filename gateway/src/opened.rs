@@ -173,7 +173,7 @@ impl Opened {
             leaving: Mutex::default(),
             asked: Notify::new(),
             termini,
-            own: crate::identity::gateway_id(&config.identity.key_file, state.fingerprint()),
+            own: fabric.gateway_id(),
         }));
         let seam = fabric.seam();
         let compared = this.compare(config, &[], &HashSet::new())?;

@@ -239,7 +239,9 @@ async fn run(
     let former = former.and_then(|it| it.fingerprint().ok());
     let identity = identity::load_or_create(&config.identity).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let own = identity::gateway_id(&config.identity.key_file, fingerprint);
+    let first = former.unwrap_or(fingerprint);
+    let own = identity::gateway_id(&config.gateway.data_dir, first, former.is_none());
+    let own = own.map_err(|error| storage(&error))?;
     let terms = weida_side::Terms::new(&config.identity, identity);
     let runtime = weida_side::runtime().map_err(fatal)?;
     let cut = CancellationToken::new();

@@ -213,6 +213,10 @@ impl GatewayFabric {
         spools
     }
 
+    pub(crate) fn gateway_id(&self) -> GatewayId {
+        self.ground.own
+    }
+
     /// What records the spans of its routes.
     #[must_use]
     pub fn tracer(&self) -> &Arc<Tracer> {

@@ -58,10 +58,6 @@ impl RouteShared {
         })
     }
 
-    pub(crate) const fn engine(&self) -> &Engine {
-        &self.engine
-    }
-
     /// Returns the number of spooled messages and dead letters.
     pub(crate) fn stored_messages(&self) -> u64 {
         let letters = self
@@ -203,10 +199,11 @@ impl RouteHandle {
         &self.config.route.id
     }
 
-    /// Returns whether this route takes over the source of a `removed` one, as after a rename. To
+    /// Returns whether this route has the ends of a `removed` one, as after a rename. To
     /// keep the order, it then starts when that route has drained.
     pub(crate) fn replaces(&self, removed: &Self) -> bool {
-        !self.config.route.is_request && self.config.from == removed.config.from
+        let (new, old) = (&self.config, &removed.config);
+        !new.route.is_request && new.from == old.from && new.to == old.to
     }
 
     /// Returns the route's engine.
