@@ -54,6 +54,10 @@ pub(super) struct Place {
     redirect: Option<(BrokerAddr, bool)>,
     /// 5.0 was not understood: try once in 3.1.1.
     try_v311: bool,
+    /// Whether the last connection used MQTT 5.
+    spoke_v5: bool,
+    /// MQTT 5 attempts that were closed without a CONNACK since the last connection.
+    closes: u32,
     /// 3.1.1 was understood; until then it comes first.
     v311_until: Option<Instant>,
     /// The broker had a session of ours when we left.
@@ -193,6 +197,7 @@ impl<D: Dial> Link<D> {
         let granted = open.granted;
         let version = granted.version;
         let place = &mut self.place;
+        (place.spoke_v5, place.closes) = (version == Version::V5, 0);
         if version == Version::V311 && self.memory.broker.version == VersionChoice::Auto {
             place.try_v311 = false;
             place.v311_until = Some(opened + REMEMBER_VERSION);
@@ -260,8 +265,12 @@ impl<D: Dial> Link<D> {
         let place = &mut self.place;
         let auto = self.memory.broker.version == VersionChoice::Auto;
         let code = over.end.code;
+        // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
+        let is_closed = over.end.ended == Ended::Handshake && over.version == Version::V5;
+        place.closes = place.closes.saturating_add(is_closed.into());
+        let closes_needed = if place.spoke_v5 { 16 } else { 2 };
         let foreign = code == Some(ReasonCode::UnsupportedProtocolVersion)
-            || over.end.ended == Ended::Handshake;
+            || (is_closed && place.closes >= closes_needed);
         if over.opened.is_none() && foreign && auto && over.version == Version::V5 {
             place.try_v311 = true;
             return Ending::Redirected;

@@ -21,7 +21,12 @@ async fn mqtt_13_1_the_version_is_found_and_remembered() {
                 peer.hear_connect().await;
                 peer.raw(&[0x20, 2, 0, 1]).await;
             }
-            _ => drop(peer.hear_connect().await),
+            _ => {
+                // One close may be an outage.
+                drop(peer);
+                (_, peer) = world.dialled().await;
+                peer.hear_connect().await;
+            }
         }
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V5);
         drop(peer);
@@ -37,6 +42,17 @@ async fn mqtt_13_1_the_version_is_found_and_remembered() {
         assert_eq!(peer.hear_connect().await.version, Version::V5);
         world.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_behind_a_proxy_does_not_change_the_version() {
+    let mut world = World::start(broker(), MemoryFabric::new(), Vec::new(), Vec::new());
+    drop(world.connected(false).await);
+    for _ in 0..10 {
+        let (_, mut peer) = world.dialled().await;
+        assert_eq!(peer.hear_connect().await.version, Version::V5);
+    }
+    world.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
