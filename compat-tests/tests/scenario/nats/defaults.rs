@@ -209,7 +209,7 @@ async fn subscribe(gateway: &Gateway, prefix: &'static str) -> SubSocket {
     let socket = SubSocket::new(&Context::new()).unwrap();
     socket.subscribe(prefix).unwrap();
     let address = gateway.address("pub").await;
-    socket.connect(&format!("tcp://{address}")).unwrap();
+    socket.connect(format!("tcp://{address}")).unwrap();
     socket
 }
 
@@ -299,7 +299,7 @@ async fn oversized_zeromq_message_is_dead_lettered_and_costs_only_itself() {
         PushSocket::new(&Context::new()).unwrap(),
         gateway.address("pull").await,
     );
-    socket.connect(&format!("tcp://{address}")).unwrap();
+    socket.connect(format!("tcp://{address}")).unwrap();
     for payload in ["0".to_owned(), "x".repeat(2 << 20), "1".to_owned()] {
         socket.send(payload).await.unwrap();
     }

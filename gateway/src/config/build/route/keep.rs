@@ -154,7 +154,7 @@ const fn default_on_full(ends: &Ends) -> OnFull {
         End::Foreign(ForeignEnd::Broker(_)) => OnFull::EvictLargestTopic,
         End::Weida(_) | End::Foreign(ForeignEnd::Address(_) | ForeignEnd::Zmq(_)) => OnFull::Refuse,
         _ if ends.source_is_queue() => OnFull::Block,
-        _ => OnFull::Refuse,
+        End::Foreign(_) => OnFull::Refuse,
     }
 }
 
