@@ -97,8 +97,9 @@ impl SourceHandle {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) {
-        // The filter cannot rule out a message that could not be read.
-        let is_readable = cause != DropCause::BadPayload && !remains.payload.is_empty();
+        // The filter cannot rule out a message that could not be read, or is meant for another route.
+        let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
+            && !remains.payload.is_empty();
         let mut offer = self.filter(tag, remains);
         let is_filtered = matches!(offer.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {

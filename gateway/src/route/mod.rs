@@ -7,6 +7,7 @@ pub mod stats;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,13 +20,15 @@ use weida_bridge::body::Streaming;
 use weida_bridge::engine::{self, Ends, RateLimiter, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
 use weida_bridge::pressure::Level;
-use weida_bridge::{ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, RouteId};
+use weida_bridge::{
+    ConnectionState, DropCause, Engine, Envelope, GatewayId, Outcome, Reason, RouteId,
+};
 
 use self::replay::Replay;
 use self::report::Reports;
 use self::rules::Rules;
 use self::stats::RouteStats;
-use crate::config::valid::{End, Overflow, RouteConfig, WeidaEnd};
+use crate::config::valid::{End, ForeignEnd, Overflow, RouteConfig, WeidaEnd};
 use crate::kept::{Kept, Letters, RouteStorage, StorageSettings};
 use crate::traces::{Recorder, Tracer};
 
@@ -85,7 +88,7 @@ impl RouteShared {
         let mut replays = self.replays.1.lock().await;
         while let Some(replay) = replays.recv().await {
             if let Some(ends) = self.ends.load_full() {
-                Box::pin(replay.run(storage, ends.replay_source())).await;
+                Box::pin(replay.run(storage, &ends)).await;
             }
         }
     }
@@ -246,9 +249,52 @@ impl RouteHandle {
 
     /// Sends dead letters again, and returns how many of `numbers` it found. It skips those whose
     /// payload was not kept.
-    pub(crate) fn replay(&self, mut numbers: Vec<u64>) -> usize {
-        numbers.retain(|number| self.letters().is_some_and(|all| all.can_replay(*number)));
-        self.start_replay(numbers.len(), Replay::DeadLetters(numbers))
+    ///
+    /// A route also keeps what its MQTT broker had queued for a filter that no route has any more.
+    /// Such a letter goes through whichever of `all` routes now reads its topic, or is skipped.
+    pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
+        let Some(letters) = self.letters() else {
+            return 0;
+        };
+        let may_be_foreign = matches!(self.config.from, End::Foreign(ForeignEnd::Broker(_)));
+        let mut by_reader = BTreeMap::<Option<usize>, Vec<u64>>::new();
+        for number in numbers {
+            if !letters.can_replay(number) {
+                continue;
+            }
+            let mut reader = None;
+            if may_be_foreign {
+                let Ok(Some(letter)) = letters.get(number).await else {
+                    continue;
+                };
+                if letter.cause == DropCause::BadName.as_str() && !self.reads(&letter.topic) {
+                    let is_neighbour = |other: &Self| {
+                        other
+                            .config
+                            .source_location
+                            .is(&self.config.source_location)
+                            && !other.config.route.is_request
+                    };
+                    let reads =
+                        |other: &Arc<Self>| is_neighbour(other) && other.reads(&letter.topic);
+                    let Some(index) = all.iter().position(reads) else {
+                        continue;
+                    };
+                    reader = Some(index);
+                }
+            }
+            by_reader.entry(reader).or_default().push(number);
+        }
+        let start = |(reader, numbers): (Option<usize>, Vec<u64>)| {
+            let through = reader.map(|index| all[index].ends.clone());
+            self.start_replay(numbers.len(), Replay::DeadLetters(numbers, through))
+        };
+        by_reader.into_iter().map(start).sum()
+    }
+
+    fn reads(&self, topic: &str) -> bool {
+        let route = &self.config.route;
+        route.source_syntax.matches(&route.filter, topic)
     }
 
     /// Sends the messages delivered in the last `period` again, and returns how many there are.

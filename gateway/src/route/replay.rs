@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use tokio::time::Instant;
+use weida_bridge::engine::Ends;
 use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 
 use crate::kept::{Letters, RouteStorage, Usage};
@@ -13,7 +14,8 @@ const WINDOW: usize = 64;
 /// The stored messages to send again, by number.
 #[derive(Debug)]
 pub(super) enum Replay {
-    DeadLetters(Vec<u64>),
+    /// With another route's ends, they enter that route as new messages.
+    DeadLetters(Vec<u64>, Option<Ends>),
     History(Vec<u64>),
 }
 
@@ -21,16 +23,20 @@ impl Replay {
     /// Sends the messages in order, and returns when the route has finished with them.
     ///
     /// A dead letter is removed once it is delivered or has become a new dead letter.
-    pub(super) async fn run(self, storage: &RouteStorage, source: SourceHandle) {
+    pub(super) async fn run(self, storage: &RouteStorage, ends: &Ends) {
+        let source = match &self {
+            Self::DeadLetters(_, Some(other)) => other.source(),
+            Self::DeadLetters(_, None) | Self::History(_) => ends.replay_source(),
+        };
         let mut window = Window {
             letters: storage.letters(),
             source,
             taken: HashMap::new(),
         };
-        let (Self::DeadLetters(numbers) | Self::History(numbers)) = &self;
+        let (Self::DeadLetters(numbers, _) | Self::History(numbers)) = &self;
         for &number in numbers {
             let envelope = match &self {
-                Self::DeadLetters(_) => window.take_letter(storage, number).await,
+                Self::DeadLetters(..) => window.take_letter(storage, number).await,
                 // A destination that remembers the old ID would drop it as a duplicate.
                 Self::History(_) => storage.delivered(number).await.map(|envelope| Envelope {
                     id: MessageId::anew(),

@@ -37,6 +37,10 @@ async fn open(disk: &Disk) -> Kept {
 
 impl Route {
     fn new(kept: &Kept, name: &str, keys: &str) -> Self {
+        Self::with_filter(kept, name, "+", keys)
+    }
+
+    fn with_filter(kept: &Kept, name: &str, filter: &str, keys: &str) -> Self {
         let text = format!(
             r#"
             gateway.data_dir = "data"
@@ -46,7 +50,7 @@ impl Route {
             ]
             [[route]]
             name = "{name}"
-            from = {{ broker = "a", filter = "+" }}
+            from = {{ broker = "a", filter = "{filter}" }}
             to = {{ broker = "b" }}
             {keys}
             "#
@@ -157,7 +161,7 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
     assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
     for (outcome, rows) in [(REJECTED, 2), (Outcome::Receipt, 0)] {
         let numbers = route.handle.letters().unwrap().numbers();
-        assert_eq!(route.handle.replay(numbers), 2);
+        assert_eq!(route.handle.replay(numbers, &[]).await, 2);
         assert_eq!(route.answer(outcome).await, [1, 2]);
         assert_eq!(
             (route.letters().await.len(), disk.rows(b'D').await),
@@ -175,8 +179,27 @@ async fn dead_letter_without_its_payload_is_not_replayed() {
         .reject(Some(1), remains, DropCause::TooLarge, "not kept");
     assert_eq!(route.unacknowledged().await, 0);
     let letters = route.handle.letters().unwrap();
-    assert_eq!(route.handle.replay(letters.numbers()), 0);
+    assert_eq!(route.handle.replay(letters.numbers(), &[]).await, 0);
     assert_eq!(letters.held().0, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_removed_filter_is_replayed_only_to_a_route_that_reads_it() {
+    let kept = open(&Disk::new()).await;
+    let mut keeper = Route::with_filter(&kept, "keeper", "other/#", "");
+    let mut reader = Route::with_filter(&kept, "reader", "plant/#", "");
+    let orphan = Envelope::new(Topic::new(&MQTT, "plant/1"), vec![7].into(), Instant::now());
+    keeper
+        .source
+        .reject(Some(7), orphan, DropCause::BadName, "");
+    assert_eq!(keeper.unacknowledged().await, 0);
+    let numbers = keeper.handle.letters().unwrap().numbers();
+    let all = [&keeper, &reader].map(|route| Arc::clone(&route.handle));
+    assert_eq!(keeper.handle.replay(numbers.clone(), &all[..1]).await, 0);
+    assert_eq!(keeper.handle.replay(numbers, &all).await, 1);
+    assert_eq!(reader.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(keeper.handle.engine().counters().received, 1);
+    assert!(keeper.letters().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

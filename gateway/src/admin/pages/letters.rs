@@ -350,7 +350,7 @@ async fn act_on(
         "replay" => {
             let held = usize::from(route.engine().is_halted());
             route.engine().resume();
-            held + route.replay(numbers)
+            held + route.replay(numbers, &state.routes()).await
         }
         "discard" => {
             let letters = letters(route)?;
