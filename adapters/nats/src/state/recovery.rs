@@ -79,9 +79,14 @@ impl Recovery {
 
     /// Returns how many messages the source may hold, given the route's limit.
     pub(crate) fn limit(&self, in_flight: u32, now: Instant) -> u32 {
-        match self.saw_new && now < self.expired_at {
-            true => 0,
-            false => in_flight.saturating_add(self.missing.min(MAX_MISSING)),
+        let missing = self.missing.min(MAX_MISSING);
+        if now >= self.expired_at {
+            // New messages may have taken the room that was meant for the missing ones.
+            in_flight.saturating_add(2 * missing)
+        } else if self.saw_new {
+            0
+        } else {
+            in_flight.saturating_add(missing)
         }
     }
 
@@ -138,7 +143,7 @@ mod tests {
         recovery.on_message(11, now);
         assert_eq!(recovery.limit(5, now + ACK_WAIT), 0);
         let expired = now + ACK_WAIT + MARGIN;
-        assert_eq!(recovery.limit(5, expired), 8);
+        assert_eq!(recovery.limit(5, expired), 8 + 3, "room beside 8 new ones");
         assert!(!recovery.check(&state(7, 4), 2, expired));
         assert!(
             recovery.check(&state(7, 4), 2, expired + GRACE),
