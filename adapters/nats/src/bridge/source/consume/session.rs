@@ -291,7 +291,11 @@ impl<'a> Session<'a> {
         let state = self
             .request(consumer_state(&self.api.clone(), &self.bound.clone()))
             .await??;
-        Ok((state, self.consumer.pending.held().count() as u64))
+        // A server that was killed may have forgotten its last deliveries.
+        let pending = state.ack_floor.saturating_add(1)..=state.last_stream_seq;
+        let held = self.consumer.pending.held();
+        let held = held.filter(|message| pending.contains(&message.stream_seq));
+        Ok((state, held.count() as u64))
     }
 
     /// Awaits a request while handling the server's notices.
