@@ -37,7 +37,7 @@ impl PublishSink {
         let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
         let publish_all = async {
             while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
-                // The keys that nobody took a message of. Later ones must not overtake it.
+                // Keys with an undelivered message, which later messages must not overtake.
                 let mut turned_back: Vec<(u64, Outcome)> = Vec::new();
                 for delivery in batch.drain(..) {
                     if let Some((_, outcome)) =

@@ -71,7 +71,7 @@ impl<'a> ReportQueue<'a> {
     /// Sends a report at once, or queues it if its pusher's flow control blocks it.
     #[expect(
         clippy::needless_pass_by_ref_mut,
-        reason = "queueing wakes nobody, so only the task that polls the queue may send"
+        reason = "queueing wakes no task, so only the task that polls the queue may send"
     )]
     pub(crate) fn send(&mut self, reporter: Reporter, report: Report) {
         let reports = self.reports;

@@ -273,7 +273,7 @@ impl Memory {
         self.retained.is_receiving_set() && filters.any(|filter| filter.matches(topic))
     }
 
-    /// A connection opened: what is unfinished goes on there.
+    /// Resumes the unfinished exchanges on a new connection.
     pub(super) fn connect(&mut self, granted: &Granted, now: Instant) {
         let present = granted.session_present;
         self.inbox.connect(present);

@@ -30,7 +30,7 @@ use crate::bridge::queue::properties::{Spelling, of_error};
 use crate::bridge::queue::sleep_until_some;
 use crate::bridge::stream::STREAM_OFFSET;
 
-/// How long a resumed source waits for messages at the destination before it goes on without them.
+/// How long a resumed source waits for in-flight messages before it consumes again.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a reply waits for the broker if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
