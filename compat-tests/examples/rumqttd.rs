@@ -10,7 +10,6 @@
 
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
-#[expect(clippy::unwrap_used, reason = "a helper of tests")]
 #[path = "../tests/shared/rumqttd.rs"]
 pub(crate) mod rumqttd;
 

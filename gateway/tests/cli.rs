@@ -6,6 +6,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use weida_testkit::free_address;
+
 fn gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
         .args(arguments)
@@ -257,13 +259,7 @@ fn passwd_finds_the_file_of_the_configuration() {
 #[test]
 fn status_says_when_nobody_answers() {
     let folder = tempfile::tempdir().unwrap();
-    // A port that was free a moment ago and that nobody is told about.
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let url = format!("http://127.0.0.1:{port}");
+    let url = format!("http://{}", free_address());
     for flags in [&[][..], &["--ready"], &["--live"], &["--json"]] {
         let all = [&["status", "--url", &*url], flags].concat();
         let output = gateway(folder.path(), &all, "");

@@ -17,6 +17,7 @@ use weida_gateway::config::{Input, load};
 use weida_gateway::metrics::{NOT_IN_THIS_VERSION, reference, render};
 use weida_gateway::state::State;
 use weida_gateway::supervisor::{Exit, Started, start};
+use weida_testkit::free_address;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -173,7 +174,7 @@ async fn reaches(state: &Arc<State>, series: &str, wanted: f64) {
 /// version; and none stands on both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_6_every_name_of_the_table_is_there_or_explained() {
-    let away = Destination::at("127.0.0.1:0", Identity::generate().unwrap()).await;
+    let away = Destination::at(&free_address().to_string(), Identity::generate().unwrap()).await;
     let url = away.url();
     away.runtime.shutdown().await;
     with_gateway(&url, async |started| {
@@ -235,7 +236,7 @@ async fn gateway_6_every_name_of_the_table_is_there_or_explained() {
 /// Redials, the outbox, refusals per path, what QUIC moved, and names that change their spelling: counted where they happen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn obs_1_redials_refusals_and_traffic_have_series() {
-    let first = Destination::at("127.0.0.1:0", Identity::generate().unwrap()).await;
+    let first = Destination::at(&free_address().to_string(), Identity::generate().unwrap()).await;
     let url = first.url();
     with_gateway(&url, async |started| {
         let state = &started.state;

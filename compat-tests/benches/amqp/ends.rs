@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueBindOptions};
 use lapin::types::FieldTable;
 use tokio::time::{Instant, sleep, timeout};
-use weida_testkit::FreePort;
 use weida_testkit::load::Length;
+use weida_testkit::{free_address, free_port};
 
 use super::client::Arrived;
 use super::peers::{PATIENCE, Receiver};
@@ -32,8 +32,8 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) async fn start() -> Self {
-        let mqtt = FreePort::take().unwrap().release().unwrap();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let mqtt = free_address();
+        let port = free_port();
         let plugins = format!("amqp1_0.default_user = guest\nmqtt.listeners.tcp.1 = {mqtt}");
         let rabbit = Rabbit::start_with(port, &plugins).await;
         Self { rabbit, mqtt }

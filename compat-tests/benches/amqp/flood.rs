@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use weida_testkit::FreePort;
+use weida_testkit::free_address;
 use weida_testkit::load::Length;
 
 use super::client::Arrived;
@@ -41,7 +41,7 @@ pub(crate) async fn listening(url: &str, largest: &str) -> (Gateway, SocketAddr)
 }
 
 async fn routed(onward: &str, largest: &str) -> (Gateway, SocketAddr) {
-    let at = FreePort::take().unwrap().release().unwrap();
+    let at = free_address();
     let more = format!(
         r#"
 [[listen]]

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use weida_testkit::{FreePort, Process, Ready};
+use weida_testkit::{Process, Ready, free_address};
 
 use super::harness::Contender;
 use super::{mosquitto, rumqttd};
@@ -62,7 +62,7 @@ async fn mosquitto() -> Broker {
 
 /// A second process of this program, which serves what `flag` says.
 pub(crate) async fn of_our_own(flag: &str) -> Broker {
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let process = Process::builder(std::env::current_exe().unwrap())
         .args([flag, &address.to_string()])
         .ready(Ready::Port(address))

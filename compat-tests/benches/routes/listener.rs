@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use weida_testkit::load::Length;
-use weida_testkit::{FreePort, NatsServer, NatsVersion, Process};
+use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
 
 use super::gateway::Gateway;
 use super::load::{self, Flow, MAX_UNACKED, OUTPUT_TOPIC, Publisher, Sample};
@@ -15,7 +15,7 @@ const WINDOW: u64 = 4000;
 
 /// Starts a gateway with `routes` and a listener named `load`, and returns the listener's address.
 async fn start(routes: &str) -> (Gateway, SocketAddr) {
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let config = format!(
         r##"
 [[listen]]
@@ -106,7 +106,7 @@ pub(crate) async fn to_subject(length: Length) -> Result<Sample, String> {
 
 /// Measures nats-server with its own MQTT listener.
 pub(crate) async fn nats_server_to_subject(length: Length) -> Result<Sample, String> {
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let config = format!("server_name: bench\nmqtt {{ listen: \"{address}\" }}");
     let server = NatsServer::start_with(NatsVersion::Current, &config).await;
     measure_to_subject(&server.process, address, &server, length).await

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use weida_testkit::{FreePort, Process, Ready};
+use weida_testkit::{Process, Ready, free_address};
 
 /// A running broker; it ends when this is dropped.
 pub(crate) struct Mosquitto {
@@ -13,7 +13,7 @@ pub(crate) struct Mosquitto {
 
 /// With more lines in its configuration.
 pub(crate) async fn start(more: &str) -> Mosquitto {
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("m.conf");
     let port = address.port();

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | run a real server or a command of ours | [`Process`], [`bin`]; a NATS server: [`NatsServer`] |
 //! | wait for something | [`eventually`] |
-//! | a port nobody else has | [`FreePort`] |
+//! | a port for a server that starts late, restarts or is absent | [`free_port`], [`free_address`] |
 //! | a bad network | [`TcpRelay`], [`UdpRelay`] |
 //! | see what happened | [`Transcript`] |
 //! | certificates | [`TestCa`] |
@@ -19,7 +19,7 @@ pub mod certs;
 mod isolate;
 pub mod load;
 mod nats;
-pub mod ports;
+mod ports;
 pub mod process;
 pub mod relay;
 pub mod transcript;
@@ -28,7 +28,7 @@ mod wait;
 pub use certs::{TestCa, TestCert};
 pub use isolate::in_own_process;
 pub use nats::{NatsServer, NatsVersion};
-pub use ports::FreePort;
+pub use ports::{free_address, free_port};
 pub use process::{MissingBin, Process, ProcessBuilder, Ready, Signal, SpawnError, bin};
 pub use relay::{Direction, TcpRelay, UdpRelay};
 pub use transcript::Transcript;

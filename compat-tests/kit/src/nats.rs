@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::{FreePort, Process, Ready, Signal, eventually};
+use crate::{Process, Ready, Signal, eventually, free_port};
 
 /// How long a server may take to start.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -74,7 +74,7 @@ impl NatsServer {
     /// As [`start`](Self::start).
     pub async fn start_with(version: NatsVersion, more: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let process = run(version, folder.path(), port, more).await;
         Self {
             process,
@@ -90,7 +90,7 @@ impl NatsServer {
     /// # Panics
     /// As [`start`](Self::start).
     pub async fn start_cluster(version: NatsVersion, count: usize, more: &str) -> Vec<Self> {
-        let port = |_| FreePort::take().unwrap().release().unwrap().port();
+        let port = |_| free_port();
         let ports: Vec<u16> = (0..count).map(port).collect();
         let routes = ports.iter().map(|port| format!("nats://127.0.0.1:{port}"));
         let routes = routes.collect::<Vec<_>>().join(", ");

@@ -1,60 +1,56 @@
-//! Ports from the system, kept until they are needed.
+//! Ports that stay free while nothing is bound to them.
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
 
-/// A loopback port that is held for TCP and UDP until it is released to a process that cannot be given port 0.
+/// Below the default ephemeral ranges of Linux, macOS and Windows, and above the ports that
+/// browsers block.
+const PORTS: Range<u16> = 11_000..32_000;
+
+/// The distance from a port in [`PORTS`] to the ephemeral port that reserves it.
+const OFFSET: u16 = 30_000;
+
+/// Returns a loopback port, for TCP and UDP, that no other test gets until this process exits.
 ///
-/// Between release and the other's bind the system may hand it to anybody who dials or binds port 0, so that time has to be
-/// short; a server that can take port 0 and say which one it got is the better choice.
-#[derive(Debug)]
-pub struct FreePort {
-    tcp: TcpListener,
-    udp: UdpSocket,
+/// Use it for a server that cannot report its port, starts late or restarts, and for an address
+/// that must refuse connections. Port 0 does not work there: once its socket closes, the system may
+/// assign the port to another test.
+///
+/// The system assigns an ephemeral port, which this process keeps bound. The result is that number
+/// moved out of the ephemeral range, so it is unique across processes.
+///
+/// # Panics
+/// If the system has no port left.
+#[must_use]
+pub fn free_port() -> u16 {
+    static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let (port, reservation) = (0..1000)
+        .find_map(|_| reserve())
+        .expect("a free loopback port");
+    RESERVATIONS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .push(reservation);
+    port
 }
 
-impl FreePort {
-    /// Takes a port that is free for both protocols.
-    ///
-    /// # Errors
-    /// When the system has no port left, or the two protocols never agree.
-    pub fn take() -> io::Result<Self> {
-        let mut last = io::Error::other("no attempt");
-        for _ in 0..16 {
-            let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-            match UdpSocket::bind(tcp.local_addr()?) {
-                Ok(udp) => return Ok(Self { tcp, udp }),
-                Err(taken) => last = taken,
-            }
-        }
-        Err(last)
-    }
+/// Returns `127.0.0.1` with a port from [`free_port`].
+///
+/// # Panics
+/// If the system has no port left.
+#[must_use]
+pub fn free_address() -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, free_port()).into()
+}
 
-    /// The number.
-    ///
-    /// # Errors
-    /// When the system does not say.
-    pub fn port(&self) -> io::Result<u16> {
-        self.addr().map(|addr| addr.port())
-    }
-
-    /// The loopback address with that port.
-    ///
-    /// # Errors
-    /// When the system does not say.
-    pub fn addr(&self) -> io::Result<SocketAddr> {
-        self.tcp.local_addr()
-    }
-
-    /// Lets it go and says which one it was.
-    ///
-    /// # Errors
-    /// When the system does not say.
-    pub fn release(self) -> io::Result<SocketAddr> {
-        let addr = self.addr();
-        drop((self.tcp, self.udp));
-        addr
-    }
+fn reserve() -> Option<(u16, UdpSocket)> {
+    let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+    let port = reservation.local_addr().ok()?.port().checked_sub(OFFSET)?;
+    let is_free = PORTS.contains(&port)
+        && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    is_free.then_some((port, reservation))
 }
 
 #[cfg(test)]
@@ -62,23 +58,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_held_for_both_protocols_until_released() {
-        // A child that another test is starting holds a copy of the socket until it calls exec.
+    fn free_port_can_be_bound_and_stays_reserved() {
+        // A child that another test is starting holds a copy of a socket until it calls exec.
         if !crate::in_own_process() {
             return;
         }
-        let port = FreePort::take().unwrap();
-        let addr = port.addr().unwrap();
-        assert!(TcpListener::bind(addr).is_err());
-        assert!(UdpSocket::bind(addr).is_err());
-        assert_eq!(port.release().unwrap(), addr);
-        assert!(TcpListener::bind(addr).is_ok());
-        assert!(UdpSocket::bind(addr).is_ok());
-    }
-
-    #[test]
-    fn two_held_ports_differ() {
-        let (one, two) = (FreePort::take().unwrap(), FreePort::take().unwrap());
-        assert_ne!(one.port().unwrap(), two.port().unwrap());
+        let address = free_address();
+        assert!(PORTS.contains(&address.port()));
+        TcpListener::bind(address).unwrap();
+        UdpSocket::bind(address).unwrap();
+        UdpSocket::bind((address.ip(), address.port() + OFFSET)).unwrap_err();
     }
 }

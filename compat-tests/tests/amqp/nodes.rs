@@ -18,7 +18,7 @@ use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, DropCause, Fabric, MemoryFabric, Outcome, Pattern,
     Refusal, Reply, RouteId,
 };
-use weida_testkit::{FreePort, Process, Ready, eventually};
+use weida_testkit::{Process, Ready, eventually, free_address};
 
 use crate::rabbit::{Client, Rabbit};
 use crate::world::{self, PATIENCE, World, envelope, route};
@@ -430,7 +430,7 @@ async fn node(program: &str, script: &str) -> (Process, String) {
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let modules = cache.or(home).unwrap().join("weida/node/node_modules");
-    let addr = FreePort::take().unwrap().release().unwrap();
+    let addr = free_address();
     let process = Process::builder(program)
         .args([
             scripts.join(script).to_str().unwrap(),

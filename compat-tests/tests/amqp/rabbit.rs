@@ -12,7 +12,7 @@ use lapin::options::{
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
 use tempfile::TempDir;
-use weida_testkit::{FreePort, Process, Ready, eventually_some};
+use weida_testkit::{Process, Ready, eventually_some, free_port};
 
 use crate::world::PATIENCE;
 
@@ -36,19 +36,19 @@ const SYSTEM: &str = "/usr/lib/rabbitmq/bin";
 
 impl Rabbit {
     pub(crate) async fn start() -> Self {
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         Self::start_with(port, "").await
     }
 
     /// With the plugin that speaks 1.0, for whoever does.
     pub(crate) async fn start_with_plugin() -> Self {
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         Self::start_with(port, "amqp1_0.default_user = guest").await
     }
 
     /// The one that speaks 1.0 by itself, as `compat-tests/install` gets it.
     pub(crate) async fn start_version_4() -> Self {
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let programs = cache.or(home).unwrap().join("weida/rabbitmq-4/bin");
@@ -61,8 +61,7 @@ impl Rabbit {
     }
 
     async fn start_from(programs: PathBuf, port: u16, more: &str) -> Self {
-        let free = || FreePort::take().unwrap().release().unwrap().port();
-        let (epmd_port, dist_port) = (free(), free());
+        let (epmd_port, dist_port) = (free_port(), free_port());
         let folder = tempfile::tempdir().unwrap();
         // In the foreground and ours, or the broker would leave one behind.
         let epmd = Process::builder("epmd")

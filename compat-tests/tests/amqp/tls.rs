@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, BrokerState, BrokerTls, Ended, Mechanism, Secret};
 use weida_bridge::{MemoryFabric, Outcome};
-use weida_testkit::{FreePort, Process, Ready, TestCa, eventually};
+use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 
 use crate::rabbit::Rabbit;
 use crate::world::{PATIENCE, World, broker, envelope, sink};
@@ -20,8 +20,7 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     let (server, server_key) = server.write_to(folder.path(), "server").unwrap();
     let client = ca.client("gate").unwrap();
     let (client, client_key) = client.write_to(folder.path(), "client").unwrap();
-    let free = || FreePort::take().unwrap().release().unwrap().port();
-    let (port, tls_port) = (free(), free());
+    let (port, tls_port) = (free_port(), free_port());
     let options = [
         format!("listeners.ssl.1 = 127.0.0.1:{tls_port}"),
         format!("ssl_options.cacertfile = {}", ca_file.display()),
@@ -103,7 +102,7 @@ async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() 
             .unwrap()
             .write_to(folder.path(), "server")
             .unwrap();
-        let at = FreePort::take().unwrap().release().unwrap();
+        let at = free_address();
         let server = Process::builder("openssl")
             .args(["s_server", "-www", version, "-cipher", "DEFAULT@SECLEVEL=0"])
             .args(["-accept", &at.to_string(), "-cert"])

@@ -4,7 +4,7 @@ use tokio::time::timeout;
 use weida_bridge::{MemoryFabric, Outcome, Refusal};
 use weida_mqtt::client::VersionChoice;
 use weida_mqtt::codec::Version;
-use weida_testkit::{FreePort, Process, Ready, bin};
+use weida_testkit::{Process, Ready, bin, free_port};
 
 use crate::rumqttd;
 use crate::world::{
@@ -171,7 +171,7 @@ async fn mqtt_13_11_our_own_messages_come_back_with_their_marks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_above_mosquittos_size_limit_is_rejected_at_once() {
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = Mosquitto::start_in(folder.path(), port, "message_size_limit 4").await;
     let fabric = MemoryFabric::new();
     let write = fabric.add_egress("out", 8);

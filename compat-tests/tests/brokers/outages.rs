@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::client::{BrokerState, VersionChoice};
-use weida_testkit::{FreePort, eventually};
+use weida_testkit::{eventually, free_port};
 
 use crate::world::{CONNECTED, Mosquitto, PATIENCE, World, broker, envelope, sink, source};
 
@@ -106,7 +106,7 @@ async fn mqtt_13_14_a_frozen_mosquitto_is_found_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_16_mqtt_18_38_mosquitto_with_a_receive_maximum_of_one() {
     let folder = tempfile::tempdir().unwrap().keep();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = Mosquitto::start_in(&folder, port, "max_inflight_messages 1").await;
     let fabric = MemoryFabric::new();
     let write = fabric.add_egress("out", 256);

@@ -7,7 +7,7 @@ use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::client::{
     BrokerState, BrokerTls, ConnectorConfig, Ended, MqttConnector, VersionChoice,
 };
-use weida_testkit::{FreePort, TestCa, eventually};
+use weida_testkit::{TestCa, eventually, free_port};
 
 use crate::world::{Mosquitto, PATIENCE, World, broker, envelope, sink};
 
@@ -23,7 +23,7 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
         .write_to(&folder, "server")
         .unwrap();
     let (our_cert, our_key) = ca.client("gw").unwrap().write_to(&folder, "ours").unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let tls = format!(
         "cafile {}\ncertfile {}\nkeyfile {}\nrequire_certificate true",
         ca_file.display(),

@@ -18,7 +18,7 @@ use weida_mqtt::client::{
     VersionChoice,
 };
 use weida_mqtt::codec::{ClientId, TopicFilter, Version};
-use weida_testkit::{FreePort, Process, Ready, eventually};
+use weida_testkit::{Process, Ready, eventually, free_port};
 
 /// Longest that a step may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -31,7 +31,7 @@ pub(crate) struct Mosquitto {
 
 impl Mosquitto {
     pub(crate) async fn start() -> Self {
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         Self::start_in(&tempfile::tempdir().unwrap().keep(), port, "").await
     }
 

@@ -9,7 +9,6 @@ mod images;
 mod install;
 mod own;
 mod package;
-mod ports;
 mod stack;
 mod users;
 mod whole;

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
+use weida_testkit::free_port;
+
 use crate::engine::{Engine, attempt};
 use crate::images;
-use crate::ports::Lease;
 use crate::whole::is_long;
 
 const PATIENCE: Duration = Duration::from_secs(35);
@@ -20,7 +21,7 @@ const READER: &str = "weida_demo-reader_1";
 /// Everything of the file that was started.
 struct Stack {
     engine: Engine,
-    ports: [(&'static str, Lease); 8],
+    ports: [(&'static str, u16); 8],
 }
 
 impl Stack {
@@ -47,13 +48,13 @@ impl Stack {
         ];
         Self {
             engine,
-            ports: names.map(|name| (name, Lease::take())),
+            ports: names.map(|name| (name, free_port())),
         }
     }
 
     fn port(&self, name: &str) -> String {
         let found = self.ports.iter().find(|(known, _)| *known == name);
-        found.unwrap().1.port.to_string()
+        found.unwrap().1.to_string()
     }
 
     fn compose(&self, arguments: &[&str]) -> bool {
@@ -70,7 +71,7 @@ impl Stack {
             .envs(
                 self.ports
                     .iter()
-                    .map(|(name, lease)| (name, lease.port.to_string())),
+                    .map(|(name, port)| (name, port.to_string())),
             )
             .stdout(Stdio::null());
         let status = command.status();

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{FreePort, Process, Ready, bin};
+use weida_testkit::{Process, Ready, bin, free_port};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The browser draws with the processor, and other tests may have left it warm.
@@ -101,10 +101,6 @@ subscribe = ["cmd/#"]
     )
 }
 
-fn port() -> u16 {
-    FreePort::take().unwrap().release().unwrap().port()
-}
-
 async fn mosquitto(folder: &Path, port: u16) -> Process {
     let file = folder.join("mosquitto.conf");
     let rules = folder.join("acl");
@@ -166,11 +162,11 @@ fn modules() -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_36_the_dashboard_in_a_browser() {
     let folder = tempfile::tempdir().unwrap();
-    let (admin, broker) = (port(), port());
+    let (admin, broker) = (free_port(), free_port());
     let _mosquitto = mosquitto(folder.path(), broker).await;
     std::fs::write(
         folder.path().join("gateway.toml"),
-        configuration(admin, broker, port()),
+        configuration(admin, broker, free_port()),
     )
     .unwrap();
     let _gateway = Process::builder(bin("weida-gateway").unwrap())

@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 
 use tempfile::TempDir;
-use weida_testkit::{NatsServer, Process, Ready};
+use weida_testkit::{NatsServer, Process, Ready, free_address};
 
-use crate::gateway::free_address;
 use crate::rabbit::Rabbit;
 use crate::world::PATIENCE;
 

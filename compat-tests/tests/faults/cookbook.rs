@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::json;
 use weida::ServerTls;
-use weida_testkit::{NatsServer, NatsVersion, bin};
+use weida_testkit::{NatsServer, NatsVersion, bin, free_address};
 use weida_zmq::{Security, curve_keypair, z85};
 
 use crate::consumer::{Consumer, jetstream};
@@ -15,7 +15,7 @@ use crate::deployment::Deployment;
 use crate::driver;
 use crate::flow::Flow;
 use crate::flow::Guarantee::{AtLeastOnce, AtMostOnce};
-use crate::gateway::{Gateway, free_address};
+use crate::gateway::Gateway;
 use crate::producer::{LOGIN, Producer};
 use crate::rabbit::Rabbit;
 use crate::world::{finish, report};

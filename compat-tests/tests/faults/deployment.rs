@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weida::{Identity, ServerTls};
-use weida_testkit::{TcpRelay, UdpRelay};
+use weida_testkit::{TcpRelay, UdpRelay, free_address};
 
 use crate::ClientResult;
 use crate::broker::{Broker, Mosquitto};
 use crate::consumer::Consumer;
 use crate::flow::{Flow, Flows};
-use crate::gateway::{Gateway, free_address};
+use crate::gateway::Gateway;
 use crate::producer::Producer;
 
 /// The one-way delay of a link. It keeps messages in flight long enough for faults to hit them.

@@ -5,30 +5,18 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida::Identity;
-use weida_testkit::{FreePort, Process, Ready, Signal, bin};
+use weida_testkit::{Process, Ready, Signal, bin, free_address};
 
 use crate::ClientResult;
 use crate::world::PATIENCE;
 
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
-
-/// Returns an address on 127.0.0.2 that stays free for TCP and UDP while its server is down.
-///
-/// The same port remains bound on 127.0.0.1, so the system assigns it to no other socket.
-pub(crate) fn free_address() -> SocketAddr {
-    static RESERVED: Mutex<Vec<FreePort>> = Mutex::new(Vec::new());
-    let port = FreePort::take().unwrap();
-    let address = ([127, 0, 0, 2], port.port().unwrap()).into();
-    RESERVED.lock().unwrap().push(port);
-    address
-}
 
 pub(crate) struct Gateway {
     pub(crate) name: String,

@@ -8,14 +8,14 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
 use serde_json::json;
-use weida_testkit::{NatsServer, NatsVersion};
+use weida_testkit::{NatsServer, NatsVersion, free_address};
 
 use crate::broker::Broker;
 use crate::consumer::{Consumer, jetstream};
 use crate::deployment::Deployment;
 use crate::driver;
 use crate::flow::{Flow, Guarantee};
-use crate::gateway::{Gateway, free_address};
+use crate::gateway::Gateway;
 use crate::producer::Producer;
 use crate::rabbit::Rabbit;
 use crate::world::{is_long, report};

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::{Process, Ready, Signal, bin};
+use weida_testkit::{Process, Ready, Signal, bin, free_address};
 
 use crate::raw_mqtt::{Client, puback, publish};
 use crate::world::{Gateway, PATIENCE, common, ended};
@@ -137,7 +137,11 @@ async fn receive_five(hub: &Gateway) {
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_that_the_hub_holds_survive_its_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let far = Gateway::run_in(folder.path().to_owned(), &hub("127.0.0.1:0", "peer:*")).await;
+    let far = Gateway::run_in(
+        folder.path().to_owned(),
+        &hub(&free_address().to_string(), "peer:*"),
+    )
+    .await;
     let near = site(&format!("{}/in", far.weida), "").await;
     let mut publisher = Client::connect(near.mqtt_port, "sensor").await;
     for number in 1..=5 {
@@ -157,7 +161,11 @@ async fn messages_that_the_hub_holds_survive_its_restart() {
 async fn stored_messages_that_the_hub_refuses_are_dead_letters() {
     let folder = tempfile::tempdir().unwrap();
     let other_key = format!("peer:sha256:{}", "0".repeat(64));
-    let far = Gateway::run_in(folder.path().to_owned(), &hub("127.0.0.1:0", &other_key)).await;
+    let far = Gateway::run_in(
+        folder.path().to_owned(),
+        &hub(&free_address().to_string(), &other_key),
+    )
+    .await;
     let stored = "overflow = \"spill\"\nack_on = \"stored\"";
     let near = site(&format!("{}/in", far.weida), stored).await;
     let mut publisher = Client::connect(near.mqtt_port, "sensor").await;

@@ -4,9 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
-use weida_testkit::{Process, Ready, bin, eventually};
+use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// SHA-256 of `only-looks`.
 const DIGEST: &str = "e2f53b4aad1d3ef0fca0d20aca4bb9cad0824ff168f0057a668f559fd0188831";
@@ -35,7 +35,7 @@ fn refusals(folder: &Path) -> usize {
 /// down. Whoever runs the gateway needs no token beside it.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_30_admin_pages_are_for_whom_they_are_for() {
-    let port = admin_port();
+    let port = free_port();
     let configuration = |admin: &str| {
         format!(
             r##"
@@ -116,7 +116,7 @@ bind = "127.0.0.1:{port}"
 /// `check` says before a reload what it would change, and whether a broker lets the gateway in; a gateway that runs is not disturbed.
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_3_check_asks_the_gateway_and_the_brokers() {
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = |max: u32, name: &str| {
         format!(
             r##"
@@ -173,9 +173,7 @@ bind = "127.0.0.1:{admin}"
     let (code, out, said) = check(&broker(running.mqtt_port), &["--connect"]).await;
     assert_eq!(code, Some(0), "{said}");
     assert!(out.contains("broker plant: connected, MQTT 5"), "{out}");
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = closed.local_addr().unwrap().port();
-    drop(closed);
+    let port = free_port();
     let (code, _, said) = check(&broker(port), &["--connect"]).await;
     let refused = "broker plant: the broker cannot be reached: connection refused";
     assert!(code == Some(6) && said.contains(refused), "{code:?} {said}");

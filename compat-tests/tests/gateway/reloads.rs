@@ -1,14 +1,15 @@
 //! A configuration reload that fails in part.
 
+use weida_testkit::free_port;
 use weida_zmq::{Context, PushSocket};
 
-use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, reload, reloads};
+use crate::world::{GENERATION, Gateway, PATIENCE, reload, reloads};
 
 /// A socket that cannot be bound after its configuration has changed is served by the first reload that finds it free, although nothing
 /// else has changed.
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_what_a_reload_could_not_open_is_tried_again() {
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = |max: &str| {
         format!(
             r##"

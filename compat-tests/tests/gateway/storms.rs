@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_testkit::bin;
+use weida_testkit::{bin, free_port};
 
 use crate::raw_mqtt::{connect, packet, session, text};
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_that_a_client_who_does_not_read_loses_are_scraped() {
@@ -64,7 +64,7 @@ async fn a_flood_of_wrong_passwords_leaves_no_memory_behind() {
     )
     .await;
     assert_eq!(set.0, Some(0), "{}", set.2);
-    let admin = admin_port();
+    let admin = free_port();
     let gateway = Gateway::run(&format!(
         "[gateway]
 data_dir = \"data\"

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, eventually_some};
+use weida_testkit::{Process, Ready, bin, eventually_some, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// A peer that was killed without a word is missed after the idle timeout, 30 s; a busy machine gets as much again.
 const SILENCE: Duration = Duration::from_secs(75);
@@ -41,7 +41,7 @@ async fn gateway_rule_6_a_killed_peer_is_missed_and_found_again() {
     let mut sink = serve(folder.path(), "--sink", "weida://127.0.0.1:0/sink").await;
     let mut source = serve(folder.path(), "--pub", "weida://127.0.0.1:0/md").await;
     let (to, from) = (address(&sink), address(&source));
-    let admin = admin_port();
+    let admin = free_port();
     let gateway = Gateway::run(&format!(
         r##"
 [gateway]

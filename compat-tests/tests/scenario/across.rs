@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use serde_json::json;
-use weida_testkit::{FreePort, Process, Ready};
+use weida_testkit::{Process, Ready, free_port};
 
 use crate::sockets::Socket;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 const MESSAGES: usize = 20;
 
@@ -24,10 +24,6 @@ async fn mosquitto(folder: &Path, port: u16) -> Process {
         .spawn()
         .await
         .unwrap()
-}
-
-fn free_port() -> u16 {
-    FreePort::take().unwrap().release().unwrap().port()
 }
 
 /// What one broker says while the other one is down is there when it comes, under its new name, each message once.
@@ -59,7 +55,7 @@ key = "{{1}}"
 [admin]
 bind = "127.0.0.1:{}"
 "##,
-            admin_port()
+            free_port()
         ),
     )
     .await;
@@ -148,7 +144,7 @@ subscribe = [""]
 [admin]
 bind = "127.0.0.1:{}"
 "##,
-        admin_port()
+        free_port()
     ))
     .await;
     let service = format!("tcp://{}", gateway.address("service").await);

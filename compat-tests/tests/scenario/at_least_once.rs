@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, eventually};
+use weida_testkit::{Process, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, python, script};
+use crate::world::{Gateway, PATIENCE, python, script};
 
 /// Numbered messages, as the issue asks.
 pub(crate) const MESSAGES: usize = 10_000;
@@ -18,7 +18,7 @@ const CUTS: usize = 5;
 const REDIALS: &str = r#"weida_gateway_route_redials_total{route="readings"}"#;
 
 pub(crate) fn configuration(url: &str) -> String {
-    let admin = admin_port();
+    let admin = free_port();
     format!(
         r#"
 [gateway]

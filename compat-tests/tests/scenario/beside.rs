@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_testkit::{Process, TcpRelay, bin, eventually, eventually_some};
+use weida_testkit::{Process, TcpRelay, bin, eventually, eventually_some, free_port};
 
 use crate::endurance::outage;
 use crate::spilled::Choosy;
-use crate::world::{Gateway, PATIENCE, admin_port, finish, is_long, python, report, script};
+use crate::world::{Gateway, PATIENCE, finish, is_long, python, report, script};
 
 /// A broker that keeps messages in places with names: queues or streams.
 pub(crate) trait Keeper {
@@ -30,7 +30,7 @@ pub(crate) trait Keeper {
 }
 
 fn configuration<K: Keeper>(port: u16, routes: &str) -> String {
-    let (protocol, scheme, admin) = (K::PROTOCOL, K::SCHEME, admin_port());
+    let (protocol, scheme, admin) = (K::PROTOCOL, K::SCHEME, free_port());
     format!(
         r#"
 [gateway]

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
-use weida_testkit::{FreePort, Process, Ready};
+use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish, http_get};
+use crate::world::{Gateway, PATIENCE, finish, http_get};
 
 /// The configuration that the chapter on MQTT shows for existing brokers.
 fn documented() -> String {
@@ -83,7 +83,7 @@ async fn crossing(subscriber: &Subscriber, publish: &[&str]) -> (String, String)
 }
 
 async fn mosquitto_with_a_login(folder: &Path, password: &str) -> (Process, u16) {
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let logins = folder.join("logins");
     let login = ["-b", "-c", logins.to_str().unwrap(), "gateway", password];
     let (code, _, stderr) = finish("mosquitto_passwd", &login, b"").await;
@@ -113,7 +113,7 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
     let secret = folder.join("mosquitto.password");
     std::fs::write(&secret, "s3cret\n").unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let (url, admin) = (format!("mqtt://127.0.0.1:{port}"), admin_port());
+    let (url, admin) = (format!("mqtt://127.0.0.1:{port}"), free_port());
     let places = [
         ("mqtts://mosquitto.example", url.as_str()),
         ("0.0.0.0:7443", "127.0.0.1:0"),
@@ -162,7 +162,7 @@ async fn mqtt_13_the_bridge_of_the_documents_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_7_mqtt_18_42_two_routes_form_a_pipeline_through_a_broker() {
     let (_, port) = crate::rumqttd::start().await;
-    let admin = admin_port();
+    let admin = free_port();
     let gateway = Gateway::run(&format!(
         r##"
 [gateway]

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use weida_protocol::{DataHeader, Decoded, ExtensionItem, ExtensionValue, FrameKind, decode_head};
+use weida_testkit::free_port;
 
 use crate::raw_server::{HELLO, RawServer};
-use crate::world::{Gateway, admin_port, finish};
+use crate::world::{Gateway, finish};
 
 /// Text that is shaped like the name of a weida peer.
 const CLAIM: &str = "sha256:5eb63bbbe01eeed093cb22bb8f5acdc3a8e2f1d3a6f0e4a1c7b2d9908172635f";
@@ -14,7 +15,7 @@ const CLAIM: &str = "sha256:5eb63bbbe01eeed093cb22bb8f5acdc3a8e2f1d3a6f0e4a1c7b2
 const META: u64 = 66;
 
 fn configuration(url: &str, labels: bool) -> String {
-    let admin = admin_port();
+    let admin = free_port();
     format!(
         r##"
 [gateway]

@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use weida_testkit::{Process, TestCa, TestCert};
+use weida_testkit::{Process, TestCa, TestCert, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// A listener that lets in who has a certificate of `authority`; `press-*` may publish below their own name.
 async fn gateway(folder: &Path, authority: &TestCa) -> Gateway {
     let ca = authority.write_to(folder).unwrap();
     let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
     let (cert, key) = own.write_to(folder, "server").unwrap();
-    let admin = admin_port();
+    let admin = free_port();
     Gateway::run(&format!(
         r##"
 [gateway]

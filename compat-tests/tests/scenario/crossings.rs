@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
-use weida_testkit::{FreePort, Process, Ready, TcpRelay};
+use weida_testkit::{Process, Ready, TcpRelay, free_port};
 
 use crate::killed::mosquitto;
 use crate::world::{Gateway, PATIENCE, common, finish};
@@ -44,7 +44,7 @@ async fn are_equal(theirs: u16, ours: u16, wanted: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_17_retained_values_are_the_same_on_both_sides() {
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(folder.path(), port).await;
     let relay = TcpRelay::start(([127, 0, 0, 1], port).into(), 1).await;
     let relay = relay.unwrap();
@@ -101,7 +101,7 @@ to = {{ listen = "mqtt" }}
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_18_names_come_out_as_they_went_in() {
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(folder.path(), port).await;
     let text = common(&format!(
         r##"
@@ -157,7 +157,7 @@ dead_letter = {{ to = "discard" }}
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_23_a_trace_goes_on_and_none_is_invented() {
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(folder.path(), port).await;
     let text = common(&format!(
         r##"

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{FreePort, Process, Ready, TcpRelay, eventually, eventually_some};
+use weida_testkit::{Process, Ready, TcpRelay, eventually, eventually_some, free_port};
 
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, admin_port, common, finish, http_get, is_long};
+use crate::world::{Gateway, PATIENCE, common, finish, http_get, is_long};
 
 /// Who may not publish or subscribe is told so by his protocol, keeps his connection where that allows it, and is written down.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_20_what_is_not_allowed_is_refused_and_written_down() {
-    let admin = admin_port();
+    let admin = free_port();
     let text = format!(
         r##"
 [gateway]
@@ -72,7 +72,7 @@ bind = "127.0.0.1:{admin}"
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_26_a_thin_line_full_of_bulk_stays_connected() {
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(folder.path(), port).await;
     let relay = TcpRelay::start(([127, 0, 0, 1], port).into(), 1).await;
     let relay = relay.unwrap();

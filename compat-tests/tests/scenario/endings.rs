@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Process, Signal, eventually};
+use weida_testkit::{Process, Signal, eventually, free_address};
 
 use crate::at_least_once::configuration;
 use crate::counting_peer::Peer;
@@ -99,7 +99,7 @@ async fn comes_back(signal: Signal, at: usize) -> usize {
     let peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let folder = tempfile::tempdir().unwrap();
-    let port = weida_testkit::FreePort::take().unwrap().release().unwrap();
+    let port = free_address();
     let text = configuration(&url).replacen("127.0.0.1:0", &port.to_string(), 1);
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     let mut publisher = through(gateway.mqtt_port).await;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use weida::{Identity, PeerIdentity, Runtime, RuntimeConfig, ServerTls};
+use weida_testkit::free_port;
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// A ClientID equal to the text form of a real fingerprint is a label: the weida peer sees the gateway's key.
 #[tokio::test(flavor = "multi_thread")]
@@ -20,7 +21,7 @@ async fn done_when_5_a_client_id_shaped_like_a_fingerprint_is_a_label() {
         .bind_quic("127.0.0.1:0".parse().unwrap(), tls)
         .await
         .unwrap();
-    let admin = admin_port();
+    let admin = free_port();
     let gateway = Gateway::run(&format!(
         r##"
 [gateway]
@@ -112,7 +113,7 @@ async fn done_when_6_one_id_belongs_to_one_principal() {
     let folder = tempfile::tempdir().unwrap().keep();
     let binary = weida_testkit::bin("weida-gateway").unwrap();
     let passwd = folder.join("passwd");
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = format!(
         r##"
 [gateway]
@@ -257,7 +258,7 @@ bind = "127.0.0.1:{admin}"
 
 /// A gateway whose weida peers prove their keys, with a route each way.
 async fn both_ways() -> Gateway {
-    let admin = admin_port();
+    let admin = free_port();
     Gateway::run(&format!(
         r##"
 [gateway]

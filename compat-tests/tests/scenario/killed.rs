@@ -9,10 +9,10 @@ use tokio::time::timeout;
 use weida::{
     Acknowledgement, ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::{Direction, FreePort, Process, Ready, TcpRelay, eventually};
+use weida_testkit::{Direction, Process, Ready, TcpRelay, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// As many as Mosquitto sends before the first is acknowledged.
 const WINDOW: u32 = 20;
@@ -29,7 +29,7 @@ struct World {
 impl World {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let mosquitto = mosquitto(&folder, port).await;
         let relay = TcpRelay::start(([127, 0, 0, 1], port).into(), 1).await;
         Self {
@@ -80,7 +80,7 @@ bind = "127.0.0.1:{admin}"
             broker = self.relay.addr(),
             peer = self.peer.fingerprint,
             address = self.peer.address,
-            admin = admin_port(),
+            admin = free_port(),
         );
         let gateway = Gateway::run_in(self.folder.clone(), &text).await;
         let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x02"}"#;

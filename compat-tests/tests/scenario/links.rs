@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
-use weida_testkit::FreePort;
+use weida_testkit::free_port;
 
 use crate::killed::{pusher, told};
-use crate::world::{Gateway, PATIENCE, admin_port, finish, script};
+use crate::world::{Gateway, PATIENCE, finish, script};
 
 /// What every gateway after the other finds again.
 struct World {
@@ -52,7 +52,7 @@ subscribe = ["/jobs"]
 bind = "127.0.0.1:{admin}"
 "##,
             port = self.port,
-            admin = admin_port(),
+            admin = free_port(),
         );
         Gateway::run_in(self.folder.clone(), &text).await
     }
@@ -77,7 +77,7 @@ async fn amqp_b11_a_proton_reader_goes_on_after_restarts() {
     const COUNT: usize = 10;
     let world = World {
         folder: tempfile::tempdir().unwrap().keep(),
-        port: FreePort::take().unwrap().release().unwrap().port(),
+        port: free_port(),
     };
     let mut gateway = world.gateway().await;
     let pushing = async {
@@ -122,7 +122,7 @@ pub(crate) async fn proved_push(gateway: &Gateway) -> String {
 async fn amqp_s8_32_amqp_s8_35_peers_are_named_and_takeovers_logged() {
     let world = World {
         folder: tempfile::tempdir().unwrap().keep(),
-        port: FreePort::take().unwrap().release().unwrap().port(),
+        port: free_port(),
     };
     let gateway = world.gateway().await;
     let (script, url) = (

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, bin};
+use weida_testkit::{Process, bin, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// N7: whoever subscribes late over weida hears nothing of a retained message; a late MQTT client does.
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +80,7 @@ subscribe = ["/mqtt"]
 /// N1: weida has no sessions. What was published while an MQTT client and a weida peer were away reaches the client alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_n1_only_mqtt_sessions_queue() {
-    let gateway = Gateway::run(&SESSIONS.replace("ADMIN", &admin_port().to_string())).await;
+    let gateway = Gateway::run(&SESSIONS.replace("ADMIN", &free_port().to_string())).await;
     let port = gateway.mqtt_port.to_string();
     let mosquitto = async |program: &str, arguments: &[&str]| {
         let mut all = vec!["-p", port.as_str(), "-q", "1"];

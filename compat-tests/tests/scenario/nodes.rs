@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use weida::{Runtime, RuntimeConfig};
-use weida_testkit::{FreePort, Process, Ready, bin, eventually};
+use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
 use crate::counting_peer::Peer;
 use crate::killed::{pusher, told};
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// Numbers for each direction, before and after the broker was away.
 const COUNT: usize = 50;
@@ -41,7 +41,7 @@ async fn client(job: &str, port: u16, address: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn amqp_scenario_4_amqp10_a_broker_that_goes_and_comes_back_is_used_again() {
     let peer = Peer::start().await;
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let mut broker = node(port).await;
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
@@ -79,7 +79,7 @@ bind = "127.0.0.1:{admin}"
 "##,
         peer = peer.fingerprint,
         address = peer.address,
-        admin = admin_port(),
+        admin = free_port(),
     );
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     let up = r#"weida_gateway_broker_up{broker="bus"}"#;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{FreePort, Process, Ready, Signal, TcpRelay, eventually, eventually_some};
+use weida_testkit::{Process, Ready, Signal, TcpRelay, eventually, eventually_some, free_port};
 
 use crate::at_least_once::publisher_of;
 use crate::counting_peer::Peer;
@@ -22,7 +22,7 @@ pub(crate) struct Broker {
 impl Broker {
     pub(crate) async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         Self::start_in(folder, port).await
     }
 
@@ -130,7 +130,7 @@ pub(crate) fn distinct(reader: &Process) -> usize {
 async fn scenario_1_the_gateway_may_be_started_first() {
     let mut peer = Peer::start().await;
     peer.leave().await;
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let route = format!(
         r##"
 [[route]]

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::{Process, Ready, bin, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish, python, script};
+use crate::world::{Gateway, PATIENCE, finish, python, script};
 
 async fn gateway(route: &str) -> Gateway {
-    let admin = admin_port();
+    let admin = free_port();
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -127,7 +127,7 @@ timeout = "20s"
 
 /// A gateway between weida and an existing broker.
 async fn bridge(broker: u16, route: &str) -> Gateway {
-    let admin = admin_port();
+    let admin = free_port();
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -158,11 +158,7 @@ bind = "127.0.0.1:{admin}"
 
 async fn mosquitto() -> (Process, u16) {
     let folder = tempfile::tempdir().unwrap().keep();
-    let port = weida_testkit::FreePort::take()
-        .unwrap()
-        .release()
-        .unwrap()
-        .port();
+    let port = free_port();
     let config = format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
     let file = folder.join("mosquitto.conf");
     std::fs::write(&file, config).unwrap();

@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, QueueBindOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use weida_testkit::{FreePort, Process, Signal, eventually};
+use weida_testkit::{Process, Signal, eventually, free_port};
 
 pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// A script of the clients, with Debian's own Python, which has the library.
 pub(crate) fn proton(
@@ -65,7 +65,7 @@ impl World {
             rabbit,
             peer: Peer::start().await,
             folder: tempfile::tempdir().unwrap().keep(),
-            port: FreePort::take().unwrap().release().unwrap().port(),
+            port: free_port(),
         }
     }
 
@@ -126,7 +126,7 @@ bind = "127.0.0.1:{admin}"
             rabbit = self.rabbit.url(),
             peer = self.peer.fingerprint,
             address = self.peer.address,
-            admin = admin_port(),
+            admin = free_port(),
         );
         let gateway = Gateway::run_in(self.folder.clone(), &text).await;
         let up = r#"weida_gateway_broker_up{broker="rabbit"}"#;
@@ -181,7 +181,7 @@ url = "{}"
 bind = "127.0.0.1:{}"
 "##,
         world.rabbit.url(),
-        admin_port()
+        free_port()
     );
     Gateway::run(&text).await
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Subscriber, Trust};
-use weida_testkit::{FreePort, Process, Signal, TestCa, eventually};
+use weida_testkit::{Process, Signal, TestCa, eventually, free_address, free_port};
 use weida_zmq::{Context, PushSocket};
 
 use crate::at_least_once::{MESSAGES, publisher};
 use crate::counting_peer::Peer;
 use crate::killed::mosquitto;
-use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, finish, reload, reloads};
+use crate::world::{GENERATION, Gateway, PATIENCE, finish, reload, reloads};
 
 async fn subscriber(port: u16, more: &[String]) -> Process {
     let port = port.to_string();
@@ -29,7 +29,7 @@ async fn subscriber(port: u16, more: &[String]) -> Process {
 /// file and line, and counted.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_12_a_bad_file_changes_nothing() {
-    let admin = admin_port();
+    let admin = free_port();
     let good = format!(
         r##"
 [gateway]
@@ -128,7 +128,7 @@ async fn scenario_13_a_reload_under_load_costs_the_other_routes_nothing() {
     let (steady, mended) = (Peer::start().await, Peer::start().await);
     let url =
         |peer: &Peer, port: u16| format!("weida://{}@127.0.0.1:{port}/readings", peer.fingerprint);
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = |max: &str, failing: &str, changing: &str| {
         let steady = url(&steady, steady.address.port());
         format!(
@@ -242,7 +242,7 @@ async fn scenario_14_a_renewed_certificate_is_used_without_a_restart() {
         ]
     };
     let (cert, key) = serve(&before);
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = format!(
         r##"
 [gateway]
@@ -283,9 +283,9 @@ bind = "127.0.0.1:{admin}"
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_a_broker_goes_on_under_another_configuration() {
     let folder = tempfile::tempdir().unwrap();
-    let free = FreePort::take().unwrap().release().unwrap();
+    let free = free_address();
     let _mosquitto = mosquitto(folder.path(), free.port()).await;
-    let (peer, admin) = (Peer::start().await, admin_port());
+    let (peer, admin) = (Peer::start().await, free_port());
     let configuration = |keep_alive: u32, more: &str| {
         format!(
             r##"
@@ -347,9 +347,9 @@ bind = "127.0.0.1:{admin}"
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_listeners_and_brokers_come_and_go() {
     let folder = tempfile::tempdir().unwrap();
-    let free = FreePort::take().unwrap().release().unwrap();
+    let free = free_address();
     let _mosquitto = mosquitto(folder.path(), free.port()).await;
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = |more: &str| {
         format!(
             r##"
@@ -482,8 +482,8 @@ delivery = "at-most-once"
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_a_route_leaves_a_broker_that_never_came() {
     let folder = tempfile::tempdir().unwrap();
-    let nobody = FreePort::take().unwrap().release().unwrap();
-    let admin = admin_port();
+    let nobody = free_address();
+    let admin = free_port();
     let configuration = |to: &str| {
         format!(
             r##"

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, eventually};
+use weida_testkit::{Process, Ready, eventually, free_port};
 use weida_zmq::{Context, PushSocket};
 
 use crate::counting_peer::Peer;
 use crate::rabbit::proton;
-use crate::world::{GENERATION, Gateway, PATIENCE, admin_port, reload};
+use crate::world::{GENERATION, Gateway, PATIENCE, reload};
 
 /// A ZeroMQ listener gets another route, another option and another bound: its port and its peers stay, and nobody does anything for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_a_zeromq_socket_keeps_its_port_and_its_peers() {
-    let admin = admin_port();
+    let admin = free_port();
     let configuration = |topic: &str, backlog: u32, limit: &str| {
         format!(
             r##"
@@ -118,7 +118,7 @@ bind = "127.0.0.1:{admin}"
 async fn gateway_7_4_an_amqp_listener_keeps_its_port_and_loses_nothing() {
     // One at a time, and each waits for its receipt.
     const MESSAGES: usize = 60;
-    let (peer, admin) = (Peer::start().await, admin_port());
+    let (peer, admin) = (Peer::start().await, free_port());
     let configuration = |bytes: &str, address: &str, max_hops: u32| {
         format!(
             r##"

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weida_testkit::{FreePort, Process, Ready, bin, eventually};
+use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// Where a gateway will be: the others are told before it runs.
 struct Place {
@@ -22,7 +22,7 @@ impl Place {
         let init = ["identity", "init", "--key-file", key.to_str().unwrap()];
         let (code, fingerprint, said) = finish(bin("weida-gateway").unwrap(), &init, b"").await;
         assert_eq!(code, Some(0), "{said}");
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let url = format!("weida://{}@127.0.0.1:{port}/ring", fingerprint.trim());
         Self { folder, port, url }
     }
@@ -54,7 +54,7 @@ bind = "127.0.0.1:{admin}"
 "##,
             port = self.port,
             routes = routes.concat(),
-            admin = admin_port(),
+            admin = free_port(),
         );
         Gateway::run_in(self.folder.clone(), &text).await
     }
@@ -96,7 +96,7 @@ impl Mosquitto {
     /// Started and listened to.
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let config = format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
         let file = folder.join("mosquitto.conf");
         std::fs::write(&file, config).unwrap();

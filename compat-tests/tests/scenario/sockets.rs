@@ -8,9 +8,9 @@ mod restarts;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use weida_testkit::{Process, Ready};
+use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, python, script};
+use crate::world::{Gateway, PATIENCE, python, script};
 
 /// One libzmq socket in a process of its own.
 pub(crate) struct Socket {
@@ -140,7 +140,7 @@ bind = "127.0.0.1:0"
 
 /// A gateway with these tables beside its weida listener.
 async fn gateway(tables: &str) -> Gateway {
-    Gateway::run(&(head(admin_port()) + tables)).await
+    Gateway::run(&(head(free_port()) + tables)).await
 }
 
 fn folder() -> PathBuf {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
-use weida_testkit::{FreePort, Process, Ready, bin, eventually, eventually_some};
+use weida_testkit::{Process, Ready, bin, eventually, eventually_some, free_port};
 
 use crate::at_least_once::{configuration, publisher_of};
 use crate::counting_peer::Peer;
@@ -189,7 +189,7 @@ async fn scenario_24_a_poison_message_stops_nobody_and_is_replayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_24_a_poison_message_goes_to_a_broker_with_its_reason() {
     let folder = tempfile::tempdir().unwrap().keep();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(&folder, port).await;
     let peer = Choosy::start().await;
     let dead = "ack_on = \"accepted\"\nin_flight = 1\n\

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_testkit::FreePort;
+use weida_testkit::free_port;
 
 use crate::killed::mosquitto;
 use crate::raw_mqtt::{connect, packet, session, text};
@@ -17,7 +17,7 @@ async fn gateway_9_a_full_memory_stops_the_sources_and_passes() {
     const EACH: u16 = 64;
     const MIB: u64 = 1 << 20;
     let folder = tempfile::tempdir().unwrap();
-    let broker = FreePort::take().unwrap().release().unwrap().port();
+    let broker = free_port();
     let configuration = common(&format!(
         r##"
 [[broker]]

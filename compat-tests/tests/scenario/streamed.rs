@@ -9,10 +9,10 @@ use weida::{
     RuntimeConfig, TransferMeta,
 };
 use weida_bridge::body::PACE_TIME;
-use weida_testkit::{Process, Signal, eventually_some};
+use weida_testkit::{Process, Signal, eventually_some, free_port};
 
 use crate::killed::pusher;
-use crate::world::{Gateway, PATIENCE, admin_port, is_long, report, script};
+use crate::world::{Gateway, PATIENCE, is_long, report, script};
 
 const MIB: u64 = 1 << 20;
 /// As the script has them: a number, then zeros.
@@ -52,7 +52,7 @@ impl World {
         let key = identity.fingerprint().unwrap();
         let any = "127.0.0.1:0".parse().unwrap();
         let binding = listener.bind_quic(any, identity).await.unwrap();
-        let (peer, most, admin) = (binding.local_addr(), most(), admin_port());
+        let (peer, most, admin) = (binding.local_addr(), most(), free_port());
         let text = format!(
             r#"
 [gateway]

@@ -1,13 +1,13 @@
 //! What an operator is told: who was refused what, and what nobody took.
 
 use weida::{Identity, Runtime, RuntimeConfig};
-use weida_testkit::eventually_some;
+use weida_testkit::{eventually_some, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// A gateway where anonymous clients may publish below `up/` and subscribe below `down/`, and weida peers may do nothing.
 async fn strict() -> Gateway {
-    let admin = admin_port();
+    let admin = free_port();
     Gateway::run(&format!(
         r##"
 [gateway]

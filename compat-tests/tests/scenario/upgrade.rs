@@ -6,10 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use weida_testkit::{Process, Ready, bin, eventually};
+use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// Messages that wait, in the spool and in a session each.
 const KEPT: usize = 20;
@@ -22,7 +22,7 @@ fn configuration(release: &Path, peer: &Peer) -> String {
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let text = std::fs::read_to_string(release.join("gateway.toml")).unwrap();
     text.replace("PEER", &url)
-        .replace("ADMIN", &admin_port().to_string())
+        .replace("ADMIN", &free_port().to_string())
 }
 
 async fn mosquitto_pub(port: u16, more: &[&str], lines: &str) {

@@ -5,15 +5,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
-use weida_testkit::{FreePort, eventually_some};
+use weida_testkit::{eventually_some, free_port};
 
 /// Starts a broker; gives its ports for 3.1.1 and for 5.0 when both answer. It has no end of its own: its threads end with the
 /// process.
 ///
 /// A message with properties that reaches a 3.1.1 subscriber panics its 3.1.1 port, so clients use the port of whoever writes.
 pub(crate) async fn start() -> (u16, u16) {
-    let port = || FreePort::take().unwrap().release().unwrap().port();
-    let (v311, v5) = (port(), port());
+    let (v311, v5) = (free_port(), free_port());
     let config = Config {
         router: RouterConfig {
             max_connections: 64,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, Signal, bin, eventually_some};
+use weida_testkit::{Process, Ready, Signal, bin, eventually_some, free_port};
 
 /// Longest that a step of a scenario may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -236,12 +236,6 @@ fn admin_address(configuration: &str) -> String {
     format!("http://{address}")
 }
 
-/// A free admin port, given back just before the gateway takes it.
-pub(crate) fn admin_port() -> u16 {
-    let port = weida_testkit::FreePort::take().unwrap();
-    port.release().unwrap().port()
-}
-
 /// GET over a fresh connection; the body.
 pub(crate) async fn http_get(base: &str, path: &str) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -358,7 +352,7 @@ subscribe = ["#"]
 bind = "127.0.0.1:{admin}"
 {rest}
 "##,
-        admin = admin_port()
+        admin = free_port()
     )
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use weida_testkit::ports::FreePort;
+use weida_testkit::free_address;
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, EndpointState, EventKind, Message,
     PlainAuth, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket, RouterSocket, Security,
@@ -194,7 +194,7 @@ async fn a_router_finds_libzmq_dealers_by_their_names() {
     old.done().await;
 
     // A peer that we dial: what is sent while it restarts waits for it.
-    let place = format!("tcp://{}", FreePort::take().unwrap().release().unwrap());
+    let place = format!("tcp://{}", free_address());
     let mandatory = with(|o| o.router_mandatory = true);
     let router = RouterSocket::with_options(&context, mandatory).unwrap();
     router.connect(&place).unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::timeout;
-use weida_testkit::ports::FreePort;
+use weida_testkit::free_address;
 use weida_zmq::{
     Context, LiveOption, Message, PubSocket, PullSocket, PushSocket, SocketOptions, SubSocket,
 };
@@ -28,7 +28,7 @@ fn fast() -> SocketOptions {
 }
 
 fn free_endpoint() -> String {
-    format!("tcp://{}", FreePort::take().unwrap().release().unwrap())
+    format!("tcp://{}", free_address())
 }
 
 /// We send before anybody is bound, and again after the peer was replaced by another one at the same place.

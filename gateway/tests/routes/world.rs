@@ -24,6 +24,7 @@ use weida_gateway::config::{Config, Input, load};
 use weida_gateway::fabric::{CAPABILITY, GatewayFabric};
 use weida_gateway::route::RouteHandle;
 use weida_mqtt::MQTT;
+use weida_testkit::free_port;
 
 /// How long anything may take on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -87,9 +88,10 @@ impl Peer {
         self.identity.fingerprint().unwrap()
     }
 
-    /// Binds on a port, 0 for any; clients prove some key.
+    /// Binds to `port`, or to a reserved one if it is 0. Clients must prove a key.
     pub(crate) async fn bind(&self, port: u16) -> Binding {
         let tls = ServerTls::new(self.identity.clone()).require_client(ClientTrust::AnyKey);
+        let port = if port == 0 { free_port() } else { port };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         self.listener.bind_quic(address, tls).await.unwrap()
     }

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 
+use weida_testkit::free_address;
 use weida_zmq::{Context, PullSocket};
 
 use crate::world::{Gateway, MQTT, PATIENCE, Wire, until};
@@ -22,7 +23,8 @@ pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) 
 }
 
 fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
-    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    // Some tests close this socket and expect connections to be refused.
+    let socket = TcpListener::bind(free_address()).unwrap();
     let at = socket.local_addr().unwrap();
     let text = format!(
         "{gateway}{MQTT}

@@ -13,6 +13,7 @@ use weida::{
     Admission, Error, ErrorCode, Identity, PeerEvent, Result, RuntimeConfig, TransferMeta, Trust,
     UnixAddr,
 };
+use weida_testkit::free_address;
 
 /// Anything that takes longer than this is a failure.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -354,7 +355,7 @@ fn a_close_frees_the_port_and_a_drain_counts() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let binding = listener
-        .bind_quic(loopback(), Identity::generate().unwrap())
+        .bind_quic(free_address(), Identity::generate().unwrap())
         .unwrap();
     let addr = binding.local_addr();
     binding.close().unwrap();

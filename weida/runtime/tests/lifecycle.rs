@@ -12,6 +12,7 @@ use weida::{
     Discovery, Drained, Error, Identity, Limits, LossCause, OutboxFull, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
+use weida_testkit::free_address;
 
 /// RT-1: an owned reactor, and futures driven by somebody else's executor.
 #[test]
@@ -280,7 +281,8 @@ async fn dr_4_a_draining_side_refuses_late_streams() {
 /// DR-7: the port is free once a close returns, even under surviving handles.
 #[tokio::test]
 async fn dr_7_a_closed_binding_frees_its_port() {
-    let server = Server::start().await;
+    let identity = Identity::generate().unwrap();
+    let server = Server::bound(RuntimeConfig::default(), identity, free_address()).await;
     let puller = server.listener.puller("/x").unwrap();
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());

@@ -13,6 +13,7 @@ use weida::{
     ClientTls, Error, GiveUp, Identity, LossCause, OutboxFull, PeerEvent, PeerEvents,
     ReconnectPolicy, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, TrustSource,
 };
+use weida_testkit::free_address;
 
 fn quick() -> RuntimeConfig {
     RuntimeConfig {
@@ -48,7 +49,8 @@ struct Restartable {
 
 impl Restartable {
     async fn start() -> Self {
-        let server = Server::start().await;
+        let identity = Identity::generate().unwrap();
+        let server = Server::bound(RuntimeConfig::default(), identity, free_address()).await;
         Self {
             identity: server.identity.clone(),
             addr: server.binding.local_addr(),

@@ -7,6 +7,7 @@ use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::RenewalError;
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Bind, Config, ListenerConfig};
+use weida_testkit::free_address;
 
 use crate::common::{Client, Options, World, allow, config, egress, envelope, eventually, push};
 
@@ -103,7 +104,9 @@ async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
         listener
     };
     let mut config = config();
-    config.listeners.push(listener("second", "127.0.0.1:0"));
+    config
+        .listeners
+        .push(listener("second", &free_address().to_string()));
     let world = World::start(config.clone(), MemoryFabric::new()).await;
     let mut stays = world.client("stays").await;
     let mut goes = Client::connect(world.addrs[1], Options::v5("goes")).await;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_nats::client::{Broker, Provision, StreamOrigin, StreamTarget, SubjectOrigin, Target};
-use weida_testkit::{FreePort, TcpRelay, eventually};
+use weida_testkit::{TcpRelay, eventually, free_port};
 
 use crate::with_both;
 use crate::world::{
@@ -159,7 +159,7 @@ async fn nats_13_a_frozen_path_is_noticed(version: Version) {
 }
 
 async fn nats_19_n21_many_cuts_leave_nothing_behind(version: Version) {
-    let monitor = FreePort::take().unwrap().release().unwrap().port();
+    let monitor = free_port();
     let server = Server::start_with(version, &format!("http: 127.0.0.1:{monitor}")).await;
     let relay = relay(&server).await;
     let fabric = MemoryFabric::new();

@@ -1,6 +1,7 @@
 //! SUB: foreign publishers into a weida fan-out. [zmq 17.2 B1]
 
 use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
+use weida_testkit::free_address;
 use weida_zmq::bridge::config::SocketPattern;
 use weida_zmq::bridge::metrics::Ended;
 use weida_zmq::bridge::{FrameLayout, TopicEncoding};
@@ -215,9 +216,7 @@ async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
 
 #[tokio::test]
 async fn state_names_the_endpoint_and_the_connection_error() {
-    let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("tcp://{}", unused.local_addr().unwrap());
-    drop(unused);
+    let endpoint = format!("tcp://{}", free_address());
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", FANNED);
     let mut config = broker(SocketPattern::Sub, &endpoint);

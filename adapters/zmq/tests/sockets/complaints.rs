@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weida_testkit::free_address;
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, ReqSocket, RouterSocket, Security, SocketOptions, SubSocket,
@@ -116,7 +117,7 @@ async fn zmq_19_33_receiving_survives_the_loss_of_the_only_peer() {
     options.reconnect_ivl = Some(Duration::from_millis(10));
     let pull = PullSocket::with_options(&context, options).unwrap();
     let push = PushSocket::new(&context).unwrap();
-    let endpoint = push.bind("tcp://127.0.0.1:*").unwrap();
+    let endpoint = push.bind(format!("tcp://{}", free_address())).unwrap();
     pull.connect(&endpoint).unwrap();
     push.send("first").await.unwrap();
     eventually(|| pull.try_recv().is_ok()).await;

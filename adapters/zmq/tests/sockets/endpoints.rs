@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use weida_testkit::free_address;
 use weida_zmq::{
     Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket, SocketOptions,
 };
@@ -130,7 +131,7 @@ async fn zmq_10_9_a_socket_can_be_kept_to_a_device() {
     push.connect(&endpoint).unwrap();
     passes(&push, &pull).await;
     let nowhere = PullSocket::with_options(&context, on("nosuchif0")).unwrap();
-    assert!(nowhere.bind("tcp://127.0.0.1:*").is_err());
+    assert!(nowhere.bind(format!("tcp://{}", free_address())).is_err());
 }
 
 #[tokio::test]
@@ -153,7 +154,7 @@ async fn zmq_20_disconnect_inproc_and_connect_again() {
 async fn zmq_20_reconnect_ivl_can_be_none() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
+    let endpoint = pull.bind(format!("tcp://{}", free_address())).unwrap();
     let push = PushSocket::with_options(&context, with(|o| o.reconnect_ivl = None)).unwrap();
     push.connect(&endpoint).unwrap();
     passes(&push, &pull).await;
@@ -174,10 +175,7 @@ async fn zmq_20_reconnect_options_and_zmq_10_3_what_stops_the_dialling() {
     let state = |push: &PushSocket| push.endpoints()[0].state.clone();
     let failed = |state: EndpointState| matches!(state, EndpointState::Failed { .. });
 
-    let free = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let free = free_address();
     let refused = with(|o| o.reconnect_stop_conn_refused = true);
     let push = PushSocket::with_options(&context, refused).unwrap();
     push.connect(format!("tcp://{free}")).unwrap();
@@ -213,7 +211,7 @@ async fn zmq_5_a_pair_is_not_dialled_again_unless_asked() {
         ),
     ] {
         let here = PairSocket::new(&context).unwrap();
-        let endpoint = here.bind("tcp://127.0.0.1:*").unwrap();
+        let endpoint = here.bind(format!("tcp://{}", free_address())).unwrap();
         let there = PairSocket::with_options(&context, options).unwrap();
         there.connect(&endpoint).unwrap();
         there.send("hello").await.unwrap();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::time::Instant;
+use weida_testkit::free_address;
 use weida_zmq::{
     Context, DealerSocket, DuplicatePolicy, EndpointState, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, RouterSocket, SocketOptions, SubSocket,
@@ -25,7 +26,7 @@ async fn zmq_19_9_subscriptions_survive_twenty_restarts() {
     for prefix in ["a", "b", "c"] {
         sub.subscribe(prefix).unwrap();
     }
-    let mut endpoint = "tcp://127.0.0.1:*".to_owned();
+    let mut endpoint = format!("tcp://{}", free_address());
     for round in 0..20 {
         let publisher = PubSocket::new(&context).unwrap();
         let bound = publisher.bind(&endpoint).unwrap();
@@ -50,13 +51,7 @@ async fn zmq_19_9_subscriptions_survive_twenty_restarts() {
 #[tokio::test]
 async fn zmq_10_2_push_dials_until_somebody_is_there() {
     let context = Context::new();
-    let port = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let endpoint = format!("tcp://127.0.0.1:{port}");
+    let endpoint = format!("tcp://{}", free_address());
     let push = PushSocket::with_options(&context, fast()).unwrap();
     let mut monitor = push.monitor(u32::MAX);
     push.connect(&endpoint).unwrap();
@@ -370,7 +365,7 @@ async fn zmq_19_2_a_connecting_router_adopts_the_new_name() {
     options.router_mandatory = true;
     let router = RouterSocket::with_options(&context, options).unwrap();
     let first = DealerSocket::with_options(&context, named("first")).unwrap();
-    let endpoint = first.bind("tcp://127.0.0.1:*").unwrap();
+    let endpoint = first.bind(format!("tcp://{}", free_address())).unwrap();
     router.connect(&endpoint).unwrap();
     soon(router.wait_for_peers(1)).await.unwrap();
     router

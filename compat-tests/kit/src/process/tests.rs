@@ -106,22 +106,16 @@ async fn a_program_that_is_not_there_is_named() {
 
 #[tokio::test]
 async fn ready_on_a_port_waits_for_the_listener() {
-    // A child that another test is starting holds a copy of the socket until it calls exec.
-    if !crate::in_own_process() {
-        return;
-    }
-    let port = crate::FreePort::take().unwrap();
-    let addr = port.addr().unwrap();
-    // Connects succeed as soon as somebody listens; here that is the held port itself.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
     let process = shell("exec sleep 60")
         .ready(Ready::Port(addr))
         .spawn()
         .await
         .unwrap();
     drop(process);
-    let closed = port.release().unwrap();
     let failed = shell("exec sleep 60")
-        .ready(Ready::Port(closed))
+        .ready(Ready::Port(crate::free_address()))
         .ready_within(Duration::from_millis(200))
         .spawn()
         .await;

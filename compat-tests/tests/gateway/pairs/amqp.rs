@@ -8,12 +8,12 @@ use fe2o3_amqp::types::messaging::{Data, Message};
 use fe2o3_amqp::types::primitives::Binary;
 use fe2o3_amqp::{Connection, Receiver, Sender, Session};
 use tokio::net::TcpStream;
-use weida_testkit::FreePort;
+use weida_testkit::free_address;
 
 use super::{End, Incoming, Outgoing};
 
 fn listener(name: &str, permission: &str) -> (String, SocketAddr) {
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let tables = format!(
         "[[listen]]\nname = '{name}'\nprotocol = 'amqp10'\nbind = '{address}'\nauth = ['anonymous']\n\
          [[grant]]\nwho = ['anonymous']\nlisten = '{name}'\n{permission} = ['jobs']"

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use weida_published::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::FreePort;
+use weida_testkit::free_address;
 
 use super::{End, Incoming, Outgoing};
 
@@ -13,7 +13,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> End {
     key_file
         .write_all(gateway.to_pem().unwrap().as_bytes())
         .unwrap();
-    let address = FreePort::take().unwrap().release().unwrap();
+    let address = free_address();
     let url = format!("weida://{}@{address}/in", gateway.fingerprint().unwrap());
     let tables = format!(
         "[identity]\nkey_file = '{}'\n\

@@ -1,12 +1,12 @@
 //! PUSH and PULL sockets of the `zeromq` crate, connected to sockets that the gateway binds.
 
-use weida_testkit::FreePort;
+use weida_testkit::free_address;
 use zeromq::{PullSocket, PushSocket, Socket as _, SocketRecv as _, SocketSend as _};
 
 use super::{End, Incoming, Outgoing};
 
 fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
-    let endpoint = format!("tcp://{}", FreePort::take().unwrap().release().unwrap());
+    let endpoint = format!("tcp://{}", free_address());
     let tables = format!(
         "[[listen]]\nname = '{name}'\nprotocol = 'zmq'\nbind = '{endpoint}'\n\
          pattern = '{pattern}'\nauth = ['anonymous']\n\

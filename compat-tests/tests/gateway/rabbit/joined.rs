@@ -1,8 +1,8 @@
 //! An AMQP 0-9-1 broker that resets every connection.
 
-use weida_testkit::{TcpRelay, eventually};
+use weida_testkit::{TcpRelay, eventually, free_port};
 
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{Gateway, PATIENCE};
 
 /// Each dial is reset in its handshake. Many brokers share the ten thousand, which would take minutes for one.
 #[tokio::test(flavor = "multi_thread")]
@@ -11,7 +11,7 @@ async fn amqp_20_08_failed_dials_leave_nothing_behind() {
         .await
         .unwrap();
     relay.faults(|it| it.refusing = true);
-    let (at, admin) = (relay.addr(), admin_port());
+    let (at, admin) = (relay.addr(), free_port());
     let mut text =
         format!("[gateway]\ndata_dir = \"data\"\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
     for number in 0..32 {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
-use weida_testkit::{FreePort, NatsServer, NatsVersion, Process, Ready, bin, eventually};
+use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, eventually, free_port};
 
 use super::Other;
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// How long a test waits for a copy that must not arrive.
 const QUIET: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ struct Mosquitto {
 impl Mosquitto {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let port = FreePort::take().unwrap().release().unwrap().port();
+        let port = free_port();
         let broker = mosquitto(folder.path(), port).await;
         let port = port.to_string();
         let subscriber = Process::builder("stdbuf")
@@ -97,7 +97,7 @@ fn route(name: &str, from: &str, to: &str) -> String {
 }
 
 fn configuration(tables: &[String]) -> String {
-    let (tables, admin) = (tables.concat(), admin_port());
+    let (tables, admin) = (tables.concat(), free_port());
     format!("[gateway]\ndata_dir = 'data'\n{tables}[admin]\nbind = \"127.0.0.1:{admin}\"\n")
 }
 
@@ -120,7 +120,7 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
         one.url(),
         other.url(),
         server.url(),
-        admin_port()
+        free_port()
     );
     let init: Vec<&str> = init.split(' ').collect();
     let (code, _, stderr) = finish(bin("weida-gateway").unwrap(), &init, b"").await;

@@ -6,12 +6,12 @@ use futures_util::future::join_all;
 use serde_json::json;
 use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_core::TraceContext;
-use weida_testkit::{NatsServer, NatsVersion, eventually_some};
+use weida_testkit::{NatsServer, NatsVersion, eventually_some, free_port};
 
 use super::{Other, pusher, runtime};
 use crate::rabbit::Rabbit;
 use crate::sockets::Socket;
-use crate::world::{Gateway, PATIENCE, admin_port, finish, is_long};
+use crate::world::{Gateway, PATIENCE, finish, is_long};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -49,7 +49,7 @@ subscribe = ["/up"]
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await
 }
@@ -93,7 +93,7 @@ ordering = "per-key"
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await;
     let second = Gateway::run(&format!(
@@ -115,7 +115,7 @@ publish = ["/chain"]
 [admin]
 bind = "127.0.0.1:{}"
 "##,
-        admin_port()
+        free_port()
     ))
     .await;
     let first = from_mqtt(&second).await;
@@ -155,7 +155,7 @@ subscribe = [""]
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await;
     let at = format!("tcp://{}", fourth.address("out").await);
@@ -198,7 +198,7 @@ publish = ["line/#"]
 bind = "127.0.0.1:{}"
 "##,
         next.weida,
-        admin_port()
+        free_port()
     ))
     .await
 }

@@ -6,11 +6,11 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
-use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some};
+use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some, free_port};
 use weida_zmq::{Context, PushSocket, SubSocket};
 
 use super::Other;
-use crate::world::{Gateway, PATIENCE, admin_port, ended, http_get};
+use crate::world::{Gateway, PATIENCE, ended, http_get};
 
 /// A route's name, `from` and `to`.
 type Route<'a> = (&'a str, &'a str, &'a str);
@@ -41,7 +41,7 @@ impl Site {
     }
 
     fn config(&self, routes: &[Route<'_>]) -> String {
-        let (url, admin) = (self.server.url(), admin_port());
+        let (url, admin) = (self.server.url(), free_port());
         let mut config = format!(
             "broker = [{{ name = 'n', protocol = 'nats', url = '{url}' }}]
              [[listen]]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use weida::TransferMeta;
-use weida_testkit::{NatsServer, NatsVersion, Signal};
+use weida_testkit::{NatsServer, NatsVersion, Signal, free_port};
 
 use super::{Other, pusher, runtime};
 use crate::beside::{self, Keeper};
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, is_long};
+use crate::world::{Gateway, PATIENCE, is_long};
 
 struct Streams(NatsServer, Other);
 
@@ -21,7 +21,7 @@ impl Streams {
     }
 
     async fn gateway(&self, more: &str) -> Gateway {
-        let (url, admin) = (self.0.url(), admin_port());
+        let (url, admin) = (self.0.url(), free_port());
         Gateway::run(&format!(
             r#"
 [gateway]

@@ -11,11 +11,11 @@ use weida::{
     Acknowledgement, ClientTls, ExtensionItem, ExtensionValue, Identity, Pusher, TransferMeta,
     Trust,
 };
-use weida_testkit::{NatsServer, NatsVersion, eventually};
+use weida_testkit::{NatsServer, NatsVersion, eventually, free_port};
 
 use super::{Other, runtime};
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, PATIENCE, admin_port, is_long, report};
+use crate::world::{Gateway, PATIENCE, is_long, report};
 
 /// Of the server, and of the gateway.
 const KILLS: u32 = 5;
@@ -58,7 +58,7 @@ bind = "127.0.0.1:{admin}"
         url = server.url(),
         key = peer.fingerprint,
         address = peer.address,
-        admin = admin_port(),
+        admin = free_port(),
     );
     Gateway::run_in(folder.to_owned(), &text).await
 }

@@ -1,10 +1,10 @@
 //! Messages that nobody takes, among others. [nats 19: N-08]
 
 use serde_json::json;
-use weida_testkit::{NatsServer, NatsVersion};
+use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::Other;
-use crate::world::{Gateway, admin_port};
+use crate::world::Gateway;
 
 /// From stream `IN` to `OUT`, with dead letters in `DEAD`.
 async fn gateway(server: &NatsServer, more: &str) -> Gateway {
@@ -27,7 +27,7 @@ dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await
 }

@@ -2,10 +2,10 @@
 //! [nats 19: nats-py]
 
 use weida::{ClientTls, Identity, TransferMeta, Trust};
-use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin};
+use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, free_port};
 
 use super::runtime;
-use crate::world::{Gateway, PATIENCE, admin_port, finish, python, script};
+use crate::world::{Gateway, PATIENCE, finish, python, script};
 
 /// From weida to the server.
 async fn outward(server: &NatsServer) -> Gateway {
@@ -52,7 +52,7 @@ publish = ["/jobs", "/tele", "/cfg", "/price"]
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await
 }
@@ -96,7 +96,7 @@ bind = "127.0.0.1:{admin}"
 "##,
         server = server.url(),
         next = next.weida,
-        admin = admin_port()
+        admin = free_port()
     ))
     .await
 }

@@ -1,10 +1,10 @@
 //! What a NATS server does not let us do stays with the route that wanted it. [gateway 17: 20] [nats 8] [weida S17-31, S17-33]
 
 use weida::{ClientTls, Identity, TransferMeta, Trust};
-use weida_testkit::{NatsServer, NatsVersion, bin, eventually_some};
+use weida_testkit::{NatsServer, NatsVersion, bin, eventually_some, free_port};
 
 use super::runtime;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 const USERS: &str = r#"authorization { users: [
     { user: gw, password: pw, permissions: { publish: { deny: ["secret.>"] }, subscribe: { deny: ["secret.>"] } } }
@@ -51,7 +51,7 @@ subscribe = ["/open", "/secret"]
 [admin]
 bind = "127.0.0.1:{}"
 "##,
-        admin_port()
+        free_port()
     )
 }
 

@@ -1,16 +1,16 @@
 //! Another configuration for a NATS server that is connected. [gateway 7.4]
 
 use weida::TransferMeta;
-use weida_testkit::{NatsServer, NatsVersion};
+use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::{Other, pusher, runtime};
-use crate::world::{GENERATION, Gateway, admin_port, reload};
+use crate::world::{GENERATION, Gateway, reload};
 
 /// The connection, the bounds of the route and the routes beside it change while messages go into a stream: each arrives, once.
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_a_nats_server_gets_another_configuration_while_messages_move() {
     const MESSAGES: u64 = 1200;
-    let (server, admin) = (NatsServer::start(NatsVersion::Current).await, admin_port());
+    let (server, admin) = (NatsServer::start(NatsVersion::Current).await, free_port());
     let other = Other::at(&server).await;
     other.stream("JOBS", &["jobs.>"]).await;
     let configuration = |min: u32, in_flight: u32, more: &str| {

@@ -2,10 +2,10 @@
 
 use futures_util::StreamExt;
 use tokio::time::timeout;
-use weida_testkit::{NatsServer, NatsVersion};
+use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::Other;
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{Gateway, PATIENCE};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_route_that_names_a_reserved_space_publishes_there() {
@@ -54,7 +54,7 @@ to = {{ broker = "n", subject = "$KV.cfg.{{rest}}", expect_stream = "KV_cfg" }}
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await;
 

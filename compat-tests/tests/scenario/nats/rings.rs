@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep, timeout};
-use weida_testkit::{FreePort, NatsServer, NatsVersion, Process, Ready, eventually};
+use weida_testkit::{NatsServer, NatsVersion, Process, Ready, eventually, free_port};
 
 use super::Other;
 use crate::killed::mosquitto;
-use crate::world::{Gateway, PATIENCE, admin_port, finish};
+use crate::world::{Gateway, PATIENCE, finish};
 
 /// What comes back has our mark and goes no further: each side has one copy of what the other one said.
 #[tokio::test(flavor = "multi_thread")]
@@ -16,7 +16,7 @@ async fn nats_scenario_7_two_ways_over_the_same_names_make_one_copy() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let other = Other::at(&server).await;
     let folder = tempfile::tempdir().unwrap();
-    let port = FreePort::take().unwrap().release().unwrap().port();
+    let port = free_port();
     let _mosquitto = mosquitto(folder.path(), port).await;
     let gateway = Gateway::run(&format!(
         r##"
@@ -46,7 +46,7 @@ overflow = "drop-newest"
 bind = "127.0.0.1:{}"
 "##,
         server.url(),
-        admin_port()
+        free_port()
     ))
     .await;
     for broker in ["m", "n"] {

@@ -9,9 +9,10 @@ use weida::{
     Binding, ClientTls, ClientTrust, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta,
     Trust,
 };
+use weida_testkit::free_port;
 
 use super::{Keys, Socket, bound, folder, head};
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{Gateway, PATIENCE};
 
 const MESSAGES: u64 = 10_000;
 /// Messages under way at once: a fan-out waits for nobody, so whoever sends waits for whoever counts.
@@ -112,7 +113,7 @@ subscribe = ["{prefix}"]
         description["keys"] = keys.json.clone();
         description["side"] = json!(if binds { "client" } else { "server" });
     }
-    let head = head(admin_port());
+    let head = head(free_port());
     if binds {
         let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
         description["connect"] = json!([bound(&gateway, "socket").await]);

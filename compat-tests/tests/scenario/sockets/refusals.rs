@@ -1,11 +1,11 @@
 //! Everything that the bridge refuses unless told otherwise: seen by who is refused, and by its counter. [zmq 17.3, 17.4]
 
 use serde_json::json;
-use weida_testkit::{Process, Ready};
+use weida_testkit::{Process, Ready, free_port};
 use weida_zmq::{Context, EventKind, SubSocket};
 
 use super::{Keys, Socket, bound, folder, gateway, head, serve};
-use crate::world::{Gateway, PATIENCE, admin_port};
+use crate::world::{Gateway, PATIENCE};
 
 const QUOTES: &str = r#"
 [[listen]]
@@ -138,7 +138,7 @@ who = ["anonymous"]
 listen = "open"
 publish = ["only.some."]
 "#;
-    let gateway = Gateway::run_in(folder, &(head(admin_port()) + tables)).await;
+    let gateway = Gateway::run_in(folder, &(head(free_port()) + tables)).await;
     let mut unknown = stranger.json.clone();
     unknown["server"] = keys.json["server"].clone();
     let at = bound(&gateway, "jobs").await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::Instant;
-use weida_testkit::{FreePort, Process, bin};
+use weida_testkit::{Process, bin, free_port};
 
 use super::{Socket, folder, head, serve};
-use crate::world::{Gateway, admin_port};
+use crate::world::Gateway;
 
 /// The largest wait between two tries of whoever connects, and 2 s; before that a killed weida peer may be missed only after the idle
 /// timeout of its connection.
@@ -29,14 +29,10 @@ struct World {
     number: u64,
 }
 
-fn port() -> u16 {
-    FreePort::take().unwrap().release().unwrap().port()
-}
-
 impl World {
     async fn start(pattern: &'static str) -> Self {
-        let (folder, zmq_port) = (folder(), port());
-        let served = format!("weida://127.0.0.1:{}/there", port());
+        let (folder, zmq_port) = (folder(), free_port());
+        let served = format!("weida://127.0.0.1:{}/there", free_port());
         let (peer, url) = match role(pattern) {
             Some(role) => {
                 let (peer, url) = serve(&folder, role, &served).await;
@@ -67,8 +63,8 @@ to = {{ weida = "{url}", pattern = "push" }}"#
 to = {{ weida = "{url}", pattern = "request" }}"#
             ),
         };
-        let here = format!("bind = \"127.0.0.1:{}\"", port());
-        let head = head(admin_port()).replace("bind = \"127.0.0.1:0\"", &here);
+        let here = format!("bind = \"127.0.0.1:{}\"", free_port());
+        let head = head(free_port()).replace("bind = \"127.0.0.1:0\"", &here);
         let configuration = format!(
             r#"{head}
 [[listen]]

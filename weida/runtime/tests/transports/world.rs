@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use weida::{Identity, Listener, ReconnectPolicy, Runtime, RuntimeConfig, Trust, UnixAddr};
+use weida_testkit::free_address;
 
 /// Anything that takes longer than this is a failure.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -64,7 +65,7 @@ impl World {
 
     pub(crate) async fn with(via: Via, config: RuntimeConfig) -> Self {
         let place = match via {
-            Via::Quic => Place::Quic(Identity::generate().unwrap(), ([127, 0, 0, 1], 0).into()),
+            Via::Quic => Place::Quic(Identity::generate().unwrap(), free_address()),
             Via::Inproc => Place::Inproc(unique()),
             Via::Unix => Place::Unix(Arc::new(tempfile::tempdir().unwrap())),
         };
