@@ -304,8 +304,8 @@ impl<D: Dial> Link<D> {
             Ended::Redirected => Ending::Refused,
             Ended::TakenOver => Ending::TakenOver,
             Ended::Asked => Ending::Redirected,
-            _ if over.interrupted && !over.useful => Ending::Interrupted,
-            Ended::Refused if over.interrupted => Ending::Interrupted,
+            _ if over.interrupted && over.useful => Ending::InterruptedProgress,
+            _ if over.interrupted => Ending::Interrupted,
             Ended::Refused
                 if matches!(
                     code,

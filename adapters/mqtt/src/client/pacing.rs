@@ -36,6 +36,9 @@ pub(super) enum Ending {
     Barren,
     /// It ended with messages in flight, possibly because of one of them.
     Interrupted,
+    /// The same, after other messages were settled. The backoff starts again, so that one rejected
+    /// message after another does not slow the rest down more and more.
+    InterruptedProgress,
     /// The broker refuses us: 0x86, 0x87, 0x8A.
     Refused,
     /// Somebody took our session over: 0x8E.
@@ -74,13 +77,18 @@ impl Pacing {
             self.failures.reset();
             self.refusals.reset();
         }
+        if ending == Ending::InterruptedProgress {
+            self.failures.reset();
+        }
         match ending {
             Ending::Redirected => Duration::ZERO,
-            Ending::Progress if held >= USEFUL => Duration::ZERO,
+            Ending::Progress | Ending::InterruptedProgress if held >= USEFUL => Duration::ZERO,
             Ending::Progress | Ending::Barren | Ending::Interrupted if held >= STABLE => {
                 Duration::ZERO
             }
-            Ending::Interrupted => self.failures.next(rng).min(INTERRUPTED_MAX),
+            Ending::Interrupted | Ending::InterruptedProgress => {
+                self.failures.next(rng).min(INTERRUPTED_MAX)
+            }
             Ending::Progress | Ending::Barren => self.failures.next(rng),
             Ending::Refused => self.refusals.next(rng),
             Ending::TakenOver => {
