@@ -467,12 +467,12 @@ impl Sources {
         }
     }
 
-    /// Returns the route that dead-letters a message of a removed subscription, unless a route has
-    /// its own copy. The newest filter is the most likely to have replaced that subscription.
-    fn keeper_of(&self, topic: &TopicName) -> Option<usize> {
-        if self.is_subscribed(topic) {
-            return None;
-        }
+    /// Returns the route that dead-letters the messages of removed subscriptions. The newest filter
+    /// is the most likely to have replaced one.
+    ///
+    /// A route that reads the same topic does not make this unnecessary: it has another
+    /// destination, and may have subscribed only after the message was queued.
+    fn keeper(&self) -> Option<usize> {
         let sources = self.sources.iter().enumerate();
         let keepers = sources.filter(|(_, source)| {
             let route = &source.config.route;
@@ -493,7 +493,7 @@ impl Sources {
             return Disposition::Requeue.into();
         }
         if is_orphan {
-            self.matches.extend(self.keeper_of(&incoming.publish.topic));
+            self.matches.extend(self.keeper());
         }
         for &index in &self.matches {
             let source = &mut self.sources[index];

@@ -28,15 +28,17 @@ fn queued(topic: &str, subscription: SubscriptionId, packet_id: u16) -> Packet {
     Packet::Publish(publish)
 }
 
-/// Adds a route whose destination is down.
-fn stalled_route(fabric: &MemoryFabric, name: &str) -> SinkHandle {
+/// Adds a route that is paused, or whose destination is down.
+fn stalled_route(fabric: &MemoryFabric, name: &str, is_paused: bool) -> SinkHandle {
     let settings = RouteSettings {
         can_spool: true,
         ..RouteSettings::default()
     };
-    fabric.add_route(name, settings);
+    fabric.add_route(name, settings).set_paused(is_paused);
     let sink = fabric.sink(&name.into()).unwrap();
-    sink.set_state(ConnectionState::Reconnecting("down".into()));
+    if !is_paused {
+        sink.set_state(ConnectionState::Reconnecting("down".into()));
+    }
     sink
 }
 
@@ -143,19 +145,126 @@ async fn no_matching_subscribers_is_reported_only_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_route_parks_its_messages_and_holds_up_no_other() {
+    for is_paused in [false, true] {
+        let fabric = MemoryFabric::new();
+        let _sink = stalled_route(&fabric, "stalled", is_paused);
+        let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
+        let sources = vec![source("stalled", "s", 1), source("healthy", "h", 1)];
+        let mut world = World::start(broker(), fabric, sources, Vec::new());
+        let mut peer = world.connected(false).await;
+        peer.publish("s", "waits", QoS::AtLeastOnce, 1).await;
+        peer.publish("h", "goes", QoS::AtLeastOnce, 2).await;
+        assert_eq!(peer.next().await, puback(1));
+        assert_eq!(peer.next().await, puback(2));
+        assert_eq!(healthy.seen(), 1);
+        assert_eq!(world.fabric.counters("stalled").spooled, 1);
+        world.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_outage_or_pause_causes_no_redelivery_and_keeps_the_order() {
+    for is_paused in [false, true] {
+        let fabric = MemoryFabric::new();
+        let mut sink = stalled_route(&fabric, "in", is_paused);
+        let mut world = World::start(broker(), fabric, vec![source("in", "a", 1)], Vec::new());
+        let mut peer = world.connected(false).await;
+        let payloads = ["1", "2", "3"];
+        for (packet_id, payload) in (1..).zip(payloads) {
+            peer.publish("a", payload, QoS::AtLeastOnce, packet_id)
+                .await;
+        }
+        // Neither an acknowledgement nor the end of the connection.
+        let hour = Duration::from_secs(3600);
+        assert!(timeout(hour, peer.next()).await.is_err());
+
+        world.fabric.route("in").set_paused(false);
+        sink.set_state(ConnectionState::Connected);
+        let mut batch = Vec::new();
+        sink.recv_many(&mut batch, 16).await;
+        let arrived = batch.iter().map(|delivery| &delivery.envelope.payload);
+        assert_eq!(arrived.collect::<Vec<_>>(), payloads);
+        sink.complete(batch.iter().map(|delivery| (delivery.id, Outcome::Receipt)));
+        for packet_id in 1..=3 {
+            assert_eq!(peer.next().await, puback(packet_id));
+        }
+        world.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_expires_in_its_route_is_rejected_to_the_broker() {
     let fabric = MemoryFabric::new();
-    let _down = stalled_route(&fabric, "stalled");
-    let healthy = fabric.add_ingress("healthy", Outcome::Receipt);
-    let sources = vec![source("stalled", "s", 1), source("healthy", "h", 1)];
-    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let _down = stalled_route(&fabric, "in", false);
+    let mut world = World::start(broker(), fabric, vec![source("in", "a", 1)], Vec::new());
     let mut peer = world.connected(false).await;
-    peer.publish("s", "waits", QoS::AtLeastOnce, 1).await;
-    peer.publish("h", "goes", QoS::AtLeastOnce, 2).await;
-    assert_eq!(peer.next().await, puback(1));
-    assert_eq!(peer.next().await, puback(2));
-    assert_eq!(healthy.seen(), 1);
-    assert_eq!(world.fabric.counters("stalled").spooled, 1);
+    let mut publish = peer::publish("a", "x", QoS::AtLeastOnce, 1);
+    publish.properties.message.message_expiry_secs = Some(2);
+    peer.write(&Packet::Publish(publish)).await;
+    let rejected = Ack::new(id(1), ReasonCode::ImplementationSpecificError);
+    assert_eq!(peer.next().await, Some(Packet::PubAck(rejected)));
+    assert_eq!(world.fabric.counters("in").expired, 1);
     world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_messages_are_dead_lettered_and_hold_up_no_others() {
+    let payloads = [&["denied"][..], &["allowed"; 9]].concat().repeat(20);
+    // An MQTT 3.1.1 broker can only close the connection.
+    for (version, limit) in [(VersionChoice::V5, 1), (VersionChoice::V311, 60)] {
+        let fabric = MemoryFabric::new();
+        let settings = RouteSettings {
+            dead_letter: DeadLetterTarget::Store,
+            ..RouteSettings::default()
+        };
+        fabric.add_route("out", settings);
+        let broker = Broker {
+            version,
+            ..broker()
+        };
+        let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", 1)]);
+        let mut peer = world.connected(false).await;
+        let (_source, begun) = (feed(&fabric, "out", &payloads), Instant::now());
+        for _ in 0..180 {
+            let mut publish = peer.expect_publish().await;
+            while publish.payload == "denied" {
+                if version == VersionChoice::V5 {
+                    let packet_id = publish.packet_id.unwrap();
+                    peer.puback(packet_id, ReasonCode::NotAuthorized).await;
+                } else {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    drop(peer);
+                    peer = world.connected(true).await;
+                }
+                publish = peer.expect_publish().await;
+            }
+            peer.acknowledge(&publish).await;
+        }
+        peer.settle().await;
+        let elapsed = begun.elapsed();
+        assert!(elapsed.as_secs() < limit, "{version:?}: {elapsed:?}");
+        let counters = fabric.counters("out");
+        assert_eq!((counters.delivered, fabric.buried().len()), (180, 20));
+        world.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_topic_and_many_headers_reach_the_broker() {
+    let fabric = MemoryFabric::new();
+    let out = fabric.add_egress("out", 8);
+    let mut world = World::start(broker(), fabric, Vec::new(), vec![sink("out", 1)]);
+    let mut peer = world.connected(false).await;
+    let topic = "x".repeat(60_000);
+    let mut message = envelope(&topic, "");
+    for number in 0..500 {
+        message.meta.push("n", number.to_string()).unwrap();
+    }
+    let _outcome = out.push(message);
+    let publish = peer.expect_publish().await;
+    let headers = publish.properties.message.user_properties.iter().count();
+    assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
+    world.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -332,6 +441,39 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
             let counters = filters.iter().map(|route| world.fabric.counters(route));
             let counters = counters.map(|row| (row.received, row.dead_lettered.total()));
             assert_eq!(counters.collect::<Vec<_>>(), expected, "{filters:?}");
+            world.kill().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_removed_filter_is_dead_lettered_beside_an_overlapping_route() {
+    // The filters of successive runs, and the dead letters of each route in the last one.
+    for (runs, expected) in [
+        // The neighbour subscribed after the message was queued, so it has no copy.
+        (&[&["p/+/t"][..], &["p/+/t", "#"], &["#"]][..], &[1][..]),
+        // The route with the typo keeps it.
+        (&[&["#", "p/+/t"], &["#", "p/+/typo"]], &[0, 1]),
+    ] {
+        let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+        for (run, filters) in (1..).zip(runs) {
+            let fabric = MemoryFabric::new();
+            fabric.keep_letters();
+            let mut sources = Vec::new();
+            for filter in *filters {
+                fabric.add_ingress(filter, Outcome::Receipt);
+                sources.push(source(filter, filter, 1));
+            }
+            let mut world = World::start_on(&store, broker(), fabric, sources, Vec::new()).await;
+            let mut peer = world.connected(run > 1).await;
+            if run == runs.len() {
+                peer.write(&queued("p/7/t", id_of("p/+/t"), 1)).await;
+                while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
+                let counters = filters.iter().map(|route| world.fabric.counters(route));
+                let letters = counters.map(|row| row.dead_lettered.total());
+                assert_eq!(letters.collect::<Vec<_>>(), expected, "{filters:?}");
+            }
+            peer.settle().await;
             world.kill().await;
         }
     }
