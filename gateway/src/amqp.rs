@@ -51,6 +51,7 @@ pub(crate) fn plans(
             dialled: Some(broker.required),
             at: Vec::new(),
             make: Box::new(move |seam| dials(one, seam)),
+            in_place: None,
         }
     });
     let all = served(config);
@@ -86,6 +87,7 @@ pub(crate) fn plans(
             dialled: None,
             at: vec![at],
             make: Box::new(move |seam| serves(one, seam)),
+            in_place: None,
         }
     });
     let nodes = nodes::plans(config, own);
@@ -139,6 +141,7 @@ fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String>
             samples.into_iter().map(sample).collect()
         }),
         reconnect: None,
+        reload: None,
         files: None,
         open: Box::new(move |_| Box::pin(async move { Ok(run) })),
     })
@@ -155,6 +158,7 @@ fn serves(config: amqp10::Config, seam: Arc<dyn Fabric>) -> Result<Made, String>
             samples.map(sample).collect()
         }),
         reconnect: None,
+        reload: None,
         files: Some(Arc::new(move || {
             let each = certificates.iter();
             let read = each.map(|it| it.read_again().map_err(|error| line(&error)));

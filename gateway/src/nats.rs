@@ -36,6 +36,7 @@ pub(crate) fn plans(config: &Config, own: GatewayId) -> Vec<Plan> {
             dialled: Some(broker.required),
             at: Vec::new(),
             make: Box::new(move |seam| make(one, seam)),
+            in_place: None,
         }
     });
     plans.collect()
@@ -52,6 +53,7 @@ fn make(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String> 
         view: Some(Arc::new(move |required| view(&name, &metrics, required))),
         samples: Arc::new(move || samples(&counters)),
         reconnect: Some(Arc::new(move || reached.reconnect())),
+        reload: None,
         files: None,
         open: Box::new(move |_| Box::pin(async move { Ok(run(connector)) })),
     })

@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | is told the same, and its routes go on | goes on |
 //! | is new | is made, and its addresses are bound, before anything changes; it serves when the routes are in force |
+//! | is a ZeroMQ PULL or PUSH socket, and only its routes are edited | goes on with the edited routes |
 //! | is told something else, or has other routes | ends as it does at a stop, and the next one begins; TCP sockets go on listening |
 //! | is gone | ends when its routes have nothing left for it |
 //!
@@ -30,6 +31,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::Termini;
 use weida_bridge::{Fabric, RouteId, Scope};
+use weida_zmq::bridge::ReloadHandle;
 
 use self::addresses::{are_free, doors};
 use self::counted::Counted;
@@ -39,6 +41,7 @@ use crate::config::Config;
 use crate::config::settings::Change;
 use crate::config::valid::{ForeignEnd, RouteConfig};
 use crate::fabric::{GatewayFabric, Retired};
+use crate::logging::line;
 use crate::logins::{AllLogins, NextLogins};
 use crate::place::{Doors, Files, Key, Open, Plan, Run, Sampler, View};
 use crate::sockets::Sockets;
@@ -71,6 +74,8 @@ struct One {
     view: Option<View>,
     reconnect: Option<Arc<dyn Fn() + Send + Sync>>,
     files: Option<Files>,
+    /// Takes edited routes as long as the plan's `fixed` text is this one.
+    reload: Option<(Arc<str>, ReloadHandle)>,
     counted: Arc<Counted>,
     /// Connections that the adapters before this one had.
     connected: u64,
@@ -115,9 +120,10 @@ enum How {
 pub(crate) struct NextOpened {
     next: Vec<Next>,
     removed: Vec<Key>,
-    /// Whether brokers that stay are required.
-    dialled: Vec<(Key, Option<bool>)>,
-    files: Vec<Box<dyn FnOnce() + Send>>,
+    /// The new `dialled` and `told` of each place whose adapter goes on.
+    kept: Vec<(Key, Option<bool>, String)>,
+    /// Applies the changes to those adapters.
+    updates: Vec<Box<dyn FnOnce() + Send>>,
     logins: Option<NextLogins>,
 }
 
@@ -256,9 +262,10 @@ impl Opened {
         let known = self.logins().clone();
         let logins = known.read(config)?;
         let termini = self.0.termini.as_ref();
-        let plans = adapters::plans(config, &logins.all, termini, self.0.own);
+        let mut plans = adapters::plans(config, &logins.all, termini, self.0.own);
         let now = self.0.places.load();
-        let is_same = |plan: &Plan| {
+        let mut anew = HashSet::new();
+        for plan in &mut plans {
             let (_, name) = &plan.key;
             // A secret is in no text.
             let tables = [format!("listen.{name}."), format!("broker.{name}.")];
@@ -267,10 +274,14 @@ impl Opened {
                 .iter()
                 .any(|it| is_own(it) && !it.path.ends_with(".required"));
             let mut served = now.iter().filter(|it| it.key == plan.key);
-            !is_changed && !mended.contains(&plan.key) && served.any(|it| *it.told == *plan.told)
-        };
-        let anew = plans.iter().filter(|it| !is_same(it));
-        let anew = anew.map(|it| it.key.clone()).collect();
+            let must_reopen = is_changed || mended.contains(&plan.key);
+            if must_reopen {
+                plan.in_place = None;
+            }
+            if must_reopen || !served.any(|it| *it.told == *plan.told) {
+                anew.insert(plan.key.clone());
+            }
+        }
         Ok(Compared {
             plans,
             anew,
@@ -306,10 +317,20 @@ impl Opened {
             let refused = Refused::at(&plan.key);
             let before = now.iter().find(|it| it.key == plan.key);
             if let Some(before) = before.filter(|_| !anew.contains(&plan.key)) {
-                next.dialled.push((plan.key, plan.dialled));
+                next.kept.push((plan.key, plan.dialled, plan.told));
                 if let Some(files) = &before.files {
-                    next.files.push(files().map_err(refused)?);
+                    next.updates.push(files().map_err(refused)?);
                 }
+                continue;
+            }
+            if let Some((fixed, handle)) = before.and_then(|before| before.reload.as_ref())
+                && let Some(in_place) = plan.in_place.as_ref().filter(|next| next.fixed == *fixed)
+                && let Some(update) = handle
+                    .prepare(&in_place.config, &**seam)
+                    .map_err(|error| refused(line(&error)))?
+            {
+                next.kept.push((plan.key, plan.dialled, plan.told));
+                next.updates.push(update);
                 continue;
             }
             let (doors, bound) = doors(&plan, before, &mut given).map_err(&refused)?;
@@ -324,6 +345,7 @@ impl Opened {
                 view: made.view,
                 reconnect: made.reconnect,
                 files: made.files,
+                reload: plan.in_place.map(|plan| plan.fixed).zip(made.reload),
                 counted: before.map(|it| Arc::clone(&it.counted)).unwrap_or_default(),
                 connected: 0,
                 life: Life::default(),
@@ -351,11 +373,11 @@ impl Opened {
         let NextOpened {
             next,
             removed,
-            dialled,
-            files,
+            kept,
+            updates,
             logins,
         } = next;
-        files.into_iter().for_each(|commit| commit());
+        updates.into_iter().for_each(|commit| commit());
         if let Some(logins) = logins {
             *self.logins() = logins.commit();
         }
@@ -371,8 +393,9 @@ impl Opened {
         }
         drop(leaving);
         for one in &mut places {
-            let said = dialled.iter().find(|(key, _)| *key == one.key);
-            one.dialled = said.and_then(|(_, dialled)| *dialled);
+            if let Some((_, dialled, told)) = kept.iter().find(|(key, ..)| *key == one.key) {
+                (one.dialled, one.told) = (*dialled, told.as_str().into());
+            }
         }
         for Next {
             mut one,

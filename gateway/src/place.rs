@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{BoxFuture, Fabric};
+use weida_zmq::bridge::ReloadHandle;
 
 use crate::config::valid::Bind;
 use crate::state::{AdapterSample, BrokerView};
@@ -40,6 +41,14 @@ pub(crate) struct Plan {
     /// Where it listens.
     pub(crate) at: Vec<Address>,
     pub(crate) make: Make,
+    pub(crate) in_place: Option<InPlace>,
+}
+
+/// The configuration with which a running ZeroMQ socket takes edited routes and stays open.
+pub(crate) struct InPlace {
+    /// Everything that needs a new socket when it changes, as text.
+    pub(crate) fixed: Arc<str>,
+    pub(crate) config: weida_zmq::bridge::Config,
 }
 
 /// Where an adapter accepts peers.
@@ -58,6 +67,7 @@ pub(crate) struct Made {
     /// Dials anew, whatever the connection looks like.
     pub(crate) reconnect: Option<Arc<dyn Fn() + Send + Sync>>,
     pub(crate) files: Option<Files>,
+    pub(crate) reload: Option<ReloadHandle>,
     pub(crate) open: Open,
 }
 

@@ -21,7 +21,7 @@ use crate::config::valid::{self, ForeignEnd, RouteConfig, ZmqAuth, ZmqSocket};
 use crate::drain::drain_of_adapters;
 use crate::logging::line;
 use crate::logins::AllLogins;
-use crate::place::{Address, Doors, Made, Plan, Run};
+use crate::place::{Address, Doors, InPlace, Made, Plan, Run};
 use crate::state::{AdapterSample, BrokerView, Value};
 
 /// Every ZeroMQ socket of a configuration.
@@ -64,12 +64,21 @@ fn plan(
         let is_here = it.listen.as_ref().is_none_or(|at| **at == **name);
         dialled.is_none() && is_here && !it.who.is_empty()
     });
+    let sources = one.ingress.iter().map(|end| &end.route.id);
+    let sinks = one.egress.iter().map(|end| &end.route.id);
+    let routes: BTreeSet<_> = sources.chain(sinks).collect();
+    let fixed = (&one.sockets, &one.grants, one.limits, one.drain_timeout);
+    let in_place = Some(InPlace {
+        fixed: format!("{fixed:?}{routes:?}{secret}").into(),
+        config: one.clone(),
+    });
     Plan {
         key: ("zmq", Arc::clone(name)),
         told: format!("{one:?}{secret}"),
         dialled,
         at,
         make: Box::new(move |seam| make(one, seam)),
+        in_place,
     }
 }
 
@@ -110,6 +119,7 @@ fn make(config: Adapter, seam: Arc<dyn Fabric>) -> Result<Made, String> {
     let Some((name, metrics)) = adapter.metrics().pop() else {
         return Err("internal error: socket missing from the adapter configuration".to_owned());
     };
+    let reload = adapter.reload_handle(&name);
     let (shown, counted) = ((Arc::clone(&name), Arc::clone(&metrics)), (name, metrics));
     Ok(Made {
         view: Some(Arc::new(move |required| view(&shown.0, &shown.1, required))),
@@ -119,6 +129,7 @@ fn make(config: Adapter, seam: Arc<dyn Fabric>) -> Result<Made, String> {
         }),
         reconnect: None,
         files: None,
+        reload,
         open: Box::new(move |doors| Box::pin(open(adapter, doors))),
     })
 }

@@ -100,7 +100,8 @@ bind = "127.0.0.1:{admin}"
         );
     }
     let counted = gateway.metric(accepted).await;
-    assert!(counted >= Some(4.0), "they are counted on: {counted:?}");
+    // The first round edits only the route, which keeps the connection.
+    assert!(counted >= Some(3.0), "they are counted on: {counted:?}");
     // Nothing changes for the socket, so nobody is disconnected.
     let grant = "[[grant]]\nwho = [\"user:ann\"]\nlisten = \"mqtt\"\nsubscribe = [\"a\"]\n";
     let same = configuration("two", 50, "2MiB") + grant;

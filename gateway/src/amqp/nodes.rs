@@ -37,6 +37,7 @@ pub(super) fn plans(config: &Config, own: GatewayId) -> impl Iterator<Item = Pla
             dialled: Some(broker.required),
             at: Vec::new(),
             make: Box::new(move |seam| dials(one, seam)),
+            in_place: None,
         }
     })
 }
@@ -65,6 +66,7 @@ fn dials(config: ConnectorConfig, seam: Arc<dyn Fabric>) -> Result<Made, String>
             samples.into_iter().map(sample).collect()
         }),
         reconnect: Some(reconnect),
+        reload: None,
         files: None,
         open: Box::new(move |_| Box::pin(async move { Ok(run) })),
     })

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use weida_testkit::free_address;
-use weida_zmq::{Context, PullSocket};
+use weida_zmq::{Context, PullSocket, PushSocket};
 
 use crate::world::{Gateway, MQTT, PATIENCE, Wire, until};
 
@@ -281,4 +281,58 @@ fn gateway_14_a_full_store_is_an_alarm_of_the_route_that_spills() {
     assert!(!gateway.has_alarm("store_full", "out"));
     client.say(0x32, &large);
     until(|| gateway.has_alarm("store_full", "out"));
+}
+
+/// ZeroMQ peers do not resend, so closing either socket would lose messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn editing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
+    const COUNT: usize = 900;
+    let producer = PushSocket::new(&Context::new()).unwrap();
+    let jobs = producer.bind("tcp://127.0.0.1:*").unwrap();
+    let gateway = Gateway::run(&format!(
+        "[[listen]]
+        name = 'workers'
+        protocol = 'zmq'
+        pattern = 'push'
+        bind = 'tcp://127.0.0.1:0'
+        auth = ['anonymous']
+        [[grant]]
+        who = ['anonymous']
+        listen = 'workers'
+        subscribe = ['']
+        [[broker]]
+        name = 'jobs'
+        protocol = 'zmq'
+        pattern = 'pull'
+        url = '{jobs}'
+        [[route]]
+        name = 'work'
+        from = {{ socket = 'jobs' }}
+        to = {{ socket = 'workers' }}
+        buffer = {{ messages = 10 }}
+        max_hops = 4"
+    ));
+    for number in 0..COUNT {
+        producer.send(number.to_string()).await.unwrap();
+    }
+    until(|| gateway.metric("route_received_total") >= 10.0);
+    gateway.reload_with("max_hops = 4", "max_hops = 5");
+    until(|| gateway.get("routes/work")["state"] == "retrying");
+
+    let worker = PullSocket::new(&Context::new()).unwrap();
+    let address = gateway.address();
+    let address = address.trim_start_matches("tcp://");
+    worker.connect(format!("tcp://{address}")).unwrap();
+    for number in 0..2 * COUNT {
+        if number == COUNT / 2 {
+            gateway.reload_with("max_hops = 5", "max_hops = 4");
+        }
+        if number >= COUNT {
+            producer.send(number.to_string()).await.unwrap();
+        }
+        let received = tokio::time::timeout(PATIENCE, worker.recv()).await.unwrap();
+        assert_eq!(received.unwrap().first(), &number.to_string());
+    }
+    assert_eq!(gateway.get("brokers/jobs")["connects"], 1);
+    assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -21,9 +22,10 @@ use super::metrics::SocketMetrics;
 use super::publisher::Publisher;
 use super::puller::Puller;
 use super::pusher::Pusher;
+use super::reload::{NextJob, ReloadHandle};
 use super::requests::Requests;
 use super::sink::{Sink, Sinks};
-use super::station::Station;
+use super::station::{RouteEnds, Station};
 use super::subscriber::Subscriber;
 use super::workers::Workers;
 use crate::context::{Context, lock};
@@ -49,10 +51,11 @@ pub struct ZmqAdapter {
 struct Work {
     station: Arc<Station>,
     job: Job,
+    next: Arc<NextJob>,
 }
 
 #[derive(Debug)]
-enum Job {
+pub(super) enum Job {
     /// Configured, and no route uses it: it is served all the same, so that its peers see who is there.
     Idle,
     Subscriber(Box<Subscriber>),
@@ -74,22 +77,11 @@ impl ZmqAdapter {
         let grants: Arc<[Grant]> = config.grants.clone().into();
         let mut works = Vec::new();
         for socket in &config.sockets {
-            let ingress = config
-                .ingress
-                .iter()
-                .filter(|end| end.socket == socket.name);
-            let intakes = ingress.map(|end| Intake::new(end.clone(), socket, &*fabric));
-            let intakes = intakes.collect::<Result<Vec<_>, _>>()?;
-            let egress = config.egress.iter().filter(|end| end.socket == socket.name);
-            let sinks = egress.map(|end| Sink::new(end.clone(), socket, &*fabric));
-            let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
-            let station = Arc::new(Station {
-                sources: intakes.iter().map(|intake| intake.source.fork()).collect(),
-                sinks: sinks.iter().map(|sink| sink.handle.completer()).collect(),
-                ..station(&config, socket, &fabric, &grants)?
-            });
-            let job = job(&config, &station, intakes, sinks);
-            works.push(Work { station, job });
+            let station = Arc::new(station(&config, socket, &fabric, &grants)?);
+            let (job, ends) = job(&config, &station, &*fabric)?;
+            station.set_routes(ends);
+            let next = Arc::default();
+            works.push(Work { station, job, next });
         }
         Ok(Self {
             works,
@@ -108,6 +100,18 @@ impl ZmqAdapter {
             )
         };
         self.works.iter().map(of).collect()
+    }
+
+    /// Returns a handle that replaces the routes of `socket`, if that is a PULL or PUSH socket.
+    #[must_use]
+    pub fn reload_handle(&self, socket: &str) -> Option<ReloadHandle> {
+        let mut works = self.works.iter();
+        let work = works.find(|work| *work.station.config.name == *socket)?;
+        let pattern = work.station.config.pattern;
+        matches!(pattern, SocketPattern::Pull | SocketPattern::Push).then(|| ReloadHandle {
+            station: Arc::downgrade(&work.station),
+            next: Arc::downgrade(&work.next),
+        })
     }
 
     /// Binds every listener and begins to connect everything else; nothing is taken from peers yet.
@@ -268,9 +272,12 @@ impl Bound {
         let deadline = Arc::new(OnceLock::new());
         let mut working = JoinSet::new();
         let mut watching = JoinSet::new();
-        for Work { station, job } in works {
+        for Work { station, job, next } in works {
             watching.spawn(async move { station.watch().await });
-            job.start(&mut working, &stop, &deadline, drain);
+            let deadline = Arc::clone(&deadline);
+            // The first who asks after the stop sets the end for all.
+            let until = move || *deadline.get_or_init(|| Instant::now() + drain);
+            working.spawn(job.run_with_reloads(next, stop.clone(), until));
         }
         let mut verdict = Ok(());
         loop {
@@ -306,39 +313,38 @@ impl Bound {
 }
 
 impl Job {
-    fn start(
-        self,
-        tasks: &mut JoinSet<()>,
-        stop: &CancellationToken,
-        deadline: &Arc<OnceLock<Instant>>,
-        drain: Duration,
+    /// Runs until `stop`. At a reload, the current job finishes before the next one starts.
+    async fn run_with_reloads(
+        mut self,
+        next: Arc<NextJob>,
+        stop: CancellationToken,
+        until: impl Fn() -> Instant + Clone + Send + Sync + 'static,
     ) {
-        let stop = stop.clone();
-        let deadline = Arc::clone(deadline);
-        // The first who asks after the stop sets the end for all.
-        let until = move || *deadline.get_or_init(|| Instant::now() + drain);
+        loop {
+            let replaced = stop.child_token();
+            let mut running = pin!(self.run(replaced.clone(), until.clone()));
+            self = tokio::select! {
+                () = &mut running => return,
+                job = next.take() => job,
+            };
+            replaced.cancel();
+            running.await;
+        }
+    }
+
+    async fn run(
+        self,
+        stop: CancellationToken,
+        until: impl Fn() -> Instant + Send + Sync + 'static,
+    ) {
         match self {
-            Self::Idle => {
-                tasks.spawn(async move { stop.cancelled().await });
-            }
-            Self::Subscriber(job) => {
-                tasks.spawn(job.run(stop));
-            }
-            Self::Publisher(job) => {
-                tasks.spawn(job.run(stop));
-            }
-            Self::Puller(job) => {
-                tasks.spawn(job.run(stop));
-            }
-            Self::Pusher(job) => {
-                tasks.spawn(job.run(stop));
-            }
-            Self::Requests(job) => {
-                tasks.spawn(job.run(stop, until));
-            }
-            Self::Workers(job) => {
-                tasks.spawn(job.run(stop, until));
-            }
+            Self::Idle => stop.cancelled().await,
+            Self::Subscriber(job) => job.run(stop).await,
+            Self::Publisher(job) => job.run(stop).await,
+            Self::Puller(job) => job.run(stop).await,
+            Self::Pusher(job) => job.run(stop).await,
+            Self::Requests(job) => job.run(stop, until).await,
+            Self::Workers(job) => job.run(stop, until).await,
         }
     }
 }
@@ -465,8 +471,7 @@ fn station(
         metrics,
         fabric: Arc::clone(fabric),
         grants: Arc::clone(grants),
-        sources: Vec::new(),
-        sinks: Vec::new(),
+        routes: Mutex::default(),
         context,
         known: Mutex::new(HashMap::new()),
     })
@@ -497,9 +502,28 @@ fn options(socket: &SocketConfig) -> SocketOptions {
     options
 }
 
-fn job(config: &Config, station: &Arc<Station>, mut intakes: Vec<Intake>, sinks: Vec<Sink>) -> Job {
+/// Attaches to the routes of a socket.
+pub(super) fn job(
+    config: &Config,
+    station: &Arc<Station>,
+    fabric: &dyn Fabric,
+) -> Result<(Job, RouteEnds), ConfigError> {
+    let socket = &station.config;
+    let ingress = config
+        .ingress
+        .iter()
+        .filter(|end| end.socket == socket.name);
+    let intakes = ingress.map(|end| Intake::new(end.clone(), socket, fabric));
+    let mut intakes = intakes.collect::<Result<Vec<_>, _>>()?;
+    let egress = config.egress.iter().filter(|end| end.socket == socket.name);
+    let sinks = egress.map(|end| Sink::new(end.clone(), socket, fabric));
+    let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
+    let ends = RouteEnds {
+        sources: intakes.iter().map(|intake| intake.source.fork()).collect(),
+        sinks: sinks.iter().map(|sink| sink.handle.completer()).collect(),
+    };
     let station = Arc::clone(station);
-    match station.config.pattern.joins() {
+    let job = match station.config.pattern.joins() {
         Pattern::Publish if !intakes.is_empty() => {
             Job::Subscriber(Box::new(Subscriber::new(station, intakes)))
         }
@@ -533,5 +557,6 @@ fn job(config: &Config, station: &Arc<Station>, mut intakes: Vec<Intake>, sinks:
             Job::Workers(Box::new(Workers::new(station, Sinks::new(sinks))))
         }
         _ => Job::Idle,
-    }
+    };
+    Ok((job, ends))
 }

@@ -26,6 +26,7 @@ mod names;
 mod publisher;
 mod puller;
 mod pusher;
+mod reload;
 mod requests;
 mod seen;
 mod sink;
@@ -40,6 +41,7 @@ pub use error::{BindError, ConfigError, RunError};
 pub use frames::{FrameLayout, FramePart, LayoutError};
 pub use grants::{Grant, Who};
 pub use names::{TopicEncoding, ZEROMQ};
+pub use reload::ReloadHandle;
 
 /// The most messages that move between a socket and a route at once.
 const BATCH_MESSAGES: usize = 128;

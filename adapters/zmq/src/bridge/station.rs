@@ -46,15 +46,31 @@ pub(super) struct Station {
     pub(super) metrics: Arc<SocketMetrics>,
     pub(super) fabric: Arc<dyn Fabric>,
     pub(super) grants: Arc<[Grant]>,
-    /// The routes that read from the socket, for reporting its state.
-    pub(super) sources: Vec<SourceHandle>,
-    /// The routes that write to the socket, for reporting its state.
-    pub(super) sinks: Vec<Completer>,
+    /// The socket's routes, and the state that was last reported to them.
+    pub(super) routes: Mutex<(RouteEnds, Option<ConnectionState>)>,
     /// Owns the tasks of the socket.
     pub(super) context: Context,
     pub(super) known: Mutex<HashMap<u64, Entry>>,
     /// Subscribed before the socket binds or connects, so that `watch` counts the first connection.
     pub(super) early_events: Mutex<Option<MonitorStream>>,
+}
+
+/// The handles through which a socket reports its state to its routes.
+#[derive(Default)]
+pub(super) struct RouteEnds {
+    pub(super) sources: Vec<SourceHandle>,
+    pub(super) sinks: Vec<Completer>,
+}
+
+impl RouteEnds {
+    fn set_state(&self, state: &ConnectionState) {
+        for source in &self.sources {
+            source.set_state(state.clone());
+        }
+        for sink in &self.sinks {
+            sink.set_state(state.clone());
+        }
+    }
 }
 
 /// A connection, with its line in the roster where it is a listener's.
@@ -374,11 +390,16 @@ impl Station {
                 Some(reason) => warn!(broker = &*self.config.name, reason, "no connection"),
             }
         }
-        for source in &self.sources {
-            source.set_state(state.clone());
-        }
-        for sink in &self.sinks {
-            sink.set_state(state.clone());
+        let (ends, reported) = &mut *lock(&self.routes);
+        ends.set_state(reported.insert(state));
+    }
+
+    /// Replaces the routes, and reports the current state to the new ones.
+    pub(super) fn set_routes(&self, next: RouteEnds) {
+        let (ends, reported) = &mut *lock(&self.routes);
+        *ends = next;
+        if let Some(state) = reported {
+            ends.set_state(state);
         }
     }
 
@@ -452,7 +473,7 @@ impl Station {
                             "peer disconnected"
                         );
                         // The topic of a CURVE frame that was too large to read is unknown.
-                        for source in &self.sources {
+                        for source in &lock(&self.routes).0.sources {
                             source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
                         }
                     }
@@ -560,8 +581,7 @@ mod tests {
             metrics: Arc::new(SocketMetrics::new(true, Instant::now())),
             fabric: Arc::new(MemoryFabric::new()),
             grants: Arc::default(),
-            sources: Vec::new(),
-            sinks: Vec::new(),
+            routes: Mutex::default(),
             context,
             known: Mutex::default(),
             early_events: Mutex::default(),

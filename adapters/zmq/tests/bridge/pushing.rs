@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Pattern};
 use weida_zmq::bridge::config::{Auth, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Ended;
 use weida_zmq::bridge::{FrameLayout, Who};
 use weida_zmq::{Context, Message, PullSocket, PushSocket, Security, SocketOptions, curve_keypair};
 
-use crate::world::{World, egress, envelope, eventually, ingress, listener, soon};
+use crate::world::{SOON, World, egress, envelope, eventually, ingress, listener, soon};
 
 const SENT: Outcome = Outcome::Fanned {
     copies: 1,
@@ -211,5 +212,60 @@ async fn zmq_17_4_b4_work_waits_for_workers_and_goes_round() {
         soon(worker.recv()).await.unwrap();
         soon(worker.recv()).await.unwrap();
         assert!(worker.try_recv().is_err());
+    }
+}
+
+#[tokio::test]
+async fn messages_wait_in_order_between_one_worker_and_the_next() {
+    let fabric = MemoryFabric::new();
+    let settings = RouteSettings {
+        at_most_once: true,
+        ..RouteSettings::default()
+    };
+    let route = fabric.add_route("out", settings);
+    let mut source = fabric.source(&"out".into()).unwrap();
+    let mut config = listener(SocketPattern::Push);
+    config
+        .egress
+        .push(egress("out", Pattern::Pull, FrameLayout::Single));
+    let world = World::start(config, &fabric).await;
+    for numbers in [0..50, 50..100, 100..150] {
+        eventually("no worker", || !route.is_connected()).await;
+        for number in numbers.clone() {
+            source.push(None, envelope("", &[number]));
+        }
+        soon(source.acks(&mut Vec::new())).await;
+        let worker = PullSocket::new(&Context::new()).unwrap();
+        worker.connect(&world.endpoint).unwrap();
+        for number in numbers {
+            assert_eq!(soon(worker.recv()).await.unwrap().first()[0], number);
+        }
+        eventually("a worker", || route.is_connected()).await;
+    }
+    assert_eq!(fabric.counters("out").delivered, 150);
+}
+
+#[tokio::test]
+async fn paused_route_keeps_the_messages_of_a_pusher_that_has_gone() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", SENT);
+    probe.pause(true);
+    let mut config = listener(SocketPattern::Pull);
+    config
+        .ingress
+        .push(ingress("in", Pattern::Push, FrameLayout::Single));
+    let world = World::start(config, &fabric).await;
+    let context = Context::new();
+    let push = PushSocket::new(&context).unwrap();
+    push.connect(&world.endpoint).unwrap();
+    eventually("connected", || world.metrics.peers.get() == 1).await;
+    for number in 0..500 {
+        push.send(number.to_string()).await.unwrap();
+    }
+    assert_eq!(context.shutdown(SOON).await, 0);
+    eventually("gone", || world.metrics.peers.get() == 0).await;
+    probe.pause(false);
+    for number in 0..500 {
+        assert_eq!(soon(probe.next()).await.payload, number.to_string());
     }
 }

@@ -276,6 +276,35 @@ async fn queue_source_waits_for_a_subscriber_at_its_high_water_mark() {
 }
 
 #[tokio::test]
+async fn queue_source_waits_for_an_absent_subscriber_and_holds_up_no_other_topic() {
+    let fabric = MemoryFabric::new();
+    let settings = RouteSettings {
+        at_most_once: true,
+        // Only a subscription can end such a backoff in time.
+        backoff: (SOON * 10, SOON * 10),
+        ..RouteSettings::default()
+    };
+    fabric.add_route("out", settings);
+    let world = World::start(publisher(), &fabric).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("awake").unwrap();
+    subscriber.connect(&world.endpoint).unwrap();
+    eventually("applied", || world.metrics.subscriptions.get() == 1).await;
+    let mut source = fabric.source(&"out".into()).unwrap();
+    for number in 0..300 {
+        source.push(None, envelope("asleep", number.to_string().as_bytes()));
+    }
+    source.push(None, envelope("awake", b"now"));
+    soon(source.acks(&mut Vec::new())).await;
+    assert_eq!(soon(subscriber.recv()).await.unwrap().frames()[1], "now");
+    subscriber.subscribe("asleep").unwrap();
+    for number in 0..300 {
+        let received = soon(subscriber.recv()).await.unwrap();
+        assert_eq!(received.frames()[1], number.to_string());
+    }
+}
+
+#[tokio::test]
 async fn subscriber_without_a_grant_gets_nothing_on_a_prefix_that_another_holds() {
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 16);
