@@ -12,6 +12,8 @@ mod failures;
 mod limits;
 mod names;
 mod reading;
+#[path = "../support/reload.rs"]
+mod reload;
 mod requests;
 mod resuming;
 mod senders;

@@ -17,6 +17,7 @@ use weida_bridge::{
 use weida_testkit::eventually;
 
 use crate::client::{Client, payload};
+use crate::reload::reload;
 use crate::world::{PATIENCE, World, config};
 
 pub(crate) fn envelope(payload: &str) -> Envelope {
@@ -120,6 +121,55 @@ async fn messages_of_a_dead_receiver_go_to_the_next_one_in_order() {
     }
     all_delivered(&world, &mut source).await;
     world.stop().await;
+}
+
+/// Attaches a receiver and expects these payloads, which it leaves unsettled or accepts.
+async fn receive_all(world: &World, payloads: &[&str], accepts: bool) -> Client {
+    let mut client = Client::connect(world.addr).await;
+    client.receiver(0, "out", 10).await.unwrap();
+    for expected in payloads {
+        let (id, message) = client.receive().await;
+        assert_eq!(payload(&message), expected.as_bytes());
+        if accepts {
+            client.dispose(id, DeliveryState::Accepted).await;
+        }
+    }
+    client
+}
+
+#[tokio::test]
+async fn message_that_keeps_killing_its_receiver_is_dead_lettered_alone() {
+    let (world, _source) = start_route(&["1", "2", "3"], PATIENCE).await;
+    for payloads in [&["1", "2", "3"][..], &["1", "2", "3"], &["1"], &["1"]] {
+        drop(receive_all(&world, payloads, false).await);
+        assert!(eventually(|| !world.fabric.route("out").is_connected(), PATIENCE).await);
+    }
+    let _client = receive_all(&world, &["2", "3"], true).await;
+    assert!(eventually(|| world.fabric.route("out").unfinished() == 0, PATIENCE).await);
+    let letters = world.fabric.buried().into_iter();
+    assert_eq!(
+        Vec::from_iter(letters.map(|(letter, _)| letter.payload)),
+        ["1"]
+    );
+}
+
+#[tokio::test]
+async fn reload_gives_the_unsettled_messages_to_the_next_receiver_in_order() {
+    let (world, mut source) = start_route(&["1", "2", "3"], PATIENCE).await;
+    let mut old = receive_all(&world, &["1", "2", "3"], false).await;
+    let fabric = world.fabric.clone();
+    let routes = reload(&fabric, "out");
+    world.begin_stop();
+    source.push(Some(3), envelope("4"));
+    source.acks(&mut Vec::new()).now_or_never();
+    old.dispose(0, DeliveryState::Accepted).await;
+    assert!(eventually(|| fabric.counters("out").delivered == 1, PATIENCE).await);
+    drop(old);
+    world.stop().await;
+
+    let world = World::start_on(fabric, routes, config(&[("out", Pattern::Pull)])).await;
+    let _client = receive_all(&world, &["2", "3", "4"], true).await;
+    all_delivered(&world, &mut source).await;
 }
 
 #[tokio::test]

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use weida_amqp::amqp10::Closed;
 use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, Performative, Role, SenderSettleMode, Source, Target, Value,
 };
-use weida_bridge::{DropCause, MemoryFabric, Outcome, Pattern, Refusal};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{DropCause, Fabric, MemoryFabric, Outcome, Pattern, Refusal};
 use weida_testkit::eventually;
 
 use crate::client::{Client, message};
@@ -216,4 +218,26 @@ async fn s17_32_a_link_is_answered_on_local_knowledge() {
     client.sender(0, "in").await.unwrap();
     assert_eq!(probe.seen(), 0);
     world.stop().await;
+}
+
+#[tokio::test]
+async fn messages_of_a_killed_sender_keep_their_place_before_those_of_its_next_connection() {
+    let fabric = MemoryFabric::new();
+    let route = fabric.add_route("in", RouteSettings::default());
+    let mut sink = fabric.sink(&"in".into()).unwrap();
+    let world = World::start(fabric, config(&[("in", Pattern::Push)])).await;
+    for (count, payload) in (1..).zip(["1", "2", "3"]) {
+        let mut client = Client::connect(world.addr).await;
+        client.sender(0, "in").await.unwrap();
+        client.send(0, &message("a", payload)).await;
+        assert!(eventually(|| route.unfinished() == count, PATIENCE).await);
+    }
+    let lost = || world.metrics.closed(Closed::Lost).get() == 3;
+    assert!(eventually(lost, PATIENCE).await);
+    let mut taken = Vec::new();
+    timeout(PATIENCE, sink.recv_many(&mut taken, 4))
+        .await
+        .unwrap();
+    let payloads = taken.iter().map(|delivery| &*delivery.envelope.payload);
+    assert_eq!(Vec::from_iter(payloads), [b"1", b"2", b"3"]);
 }

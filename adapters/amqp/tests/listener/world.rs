@@ -12,7 +12,7 @@ use weida_amqp::amqp10::config::{
     AuthMethod, Config, EgressRoute, Grant, IngressRoute, ListenerConfig,
 };
 use weida_amqp::amqp10::{Drained, ListenerMetrics, Listeners};
-use weida_bridge::{AckOn, DeliveryClass, MemoryFabric, Pattern, Route, RouteId, Template};
+use weida_bridge::{AckOn, DeliveryClass, Fabric, MemoryFabric, Pattern, Route, RouteId, Template};
 
 /// Longest that a step may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -74,7 +74,16 @@ pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
 impl World {
     /// The routes have to be in the fabric already.
     pub(crate) async fn start(fabric: MemoryFabric, config: Config) -> Self {
-        let listeners = Listeners::new(config, Arc::new(fabric.clone())).unwrap();
+        Self::start_on(fabric.clone(), Arc::new(fabric), config).await
+    }
+
+    /// Starts a listener for `routes`, which may be a later configuration of `fabric`.
+    pub(crate) async fn start_on(
+        fabric: MemoryFabric,
+        routes: Arc<dyn Fabric>,
+        config: Config,
+    ) -> Self {
+        let listeners = Listeners::new(config, routes).unwrap();
         let bound = listeners.bind().await.unwrap();
         let addr = bound.local_addrs()[0].at;
         let metrics = Arc::clone(&bound.metrics()[0].1);

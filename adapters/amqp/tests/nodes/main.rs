@@ -10,6 +10,8 @@ mod broker;
 mod failures;
 mod links;
 mod reading;
+#[path = "../support/reload.rs"]
+mod reload;
 mod requests;
 mod world;
 mod writing;

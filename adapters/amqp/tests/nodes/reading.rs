@@ -336,3 +336,28 @@ async fn amqp_n21_a_route_that_stops_leaves_it_at_the_broker() {
     drop(peer);
     world.stop().await;
 }
+
+#[tokio::test]
+async fn lost_connection_leaves_its_messages_to_the_redelivery() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    probe.stall();
+    let broker = Broker::start().await;
+    let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
+    let mut old = broker.accept().await;
+    let (link, _) = old.attached().await;
+    for payload in ["1", "2"] {
+        old.send(link, &message("a", payload)).await;
+    }
+    assert!(eventually(|| world.metrics.prefetch_used.get() == 2, PATIENCE).await);
+    drop(old);
+    let mut peer = broker.accept().await;
+    let (link, _) = peer.attached().await;
+    probe.resume();
+    for payload in ["1", "2"] {
+        let id = peer.send(link, &message("a", payload)).await;
+        assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
+    }
+    assert_eq!(probe.seen(), 2);
+    assert_eq!(world.fabric.counters("in").dropped.total(), 0);
+}

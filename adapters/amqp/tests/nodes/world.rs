@@ -11,8 +11,8 @@ use weida_amqp::AMQP;
 use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
 use weida_amqp::amqp091::BrokerMetrics;
 use weida_bridge::{
-    AckOn, DeliveryClass, Envelope, MemoryFabric, Pattern, Reconnect, Route, RouteId, Template,
-    Topic, WEIDA,
+    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Pattern, Reconnect, Route, RouteId,
+    Template, Topic, WEIDA,
 };
 
 use crate::broker;
@@ -75,6 +75,18 @@ impl World {
         sinks: Vec<NodeSink>,
         change: fn(&mut Broker),
     ) -> Self {
+        let routes = Arc::new(fabric.clone());
+        Self::start_on(fabric, routes, broker, (sources, sinks), change)
+    }
+
+    /// Starts a connector for `routes`, which may be a later configuration of `fabric`.
+    pub(crate) fn start_on(
+        fabric: MemoryFabric,
+        routes: Arc<dyn Fabric>,
+        broker: &broker::Broker,
+        (sources, sinks): (Vec<NodeSource>, Vec<NodeSink>),
+        change: fn(&mut Broker),
+    ) -> Self {
         let mut hub = Broker {
             attach_timeout: Duration::from_millis(300),
             reconnect: Reconnect {
@@ -91,7 +103,7 @@ impl World {
             sinks,
             drain_timeout: Duration::from_secs(5),
         };
-        let connector = Connector::new(config, Arc::new(fabric.clone())).unwrap();
+        let connector = Connector::new(config, routes).unwrap();
         let metrics = Arc::clone(&connector.metrics()[0].1);
         let reconnect = Box::new(connector.reconnect());
         let stop = CancellationToken::new();

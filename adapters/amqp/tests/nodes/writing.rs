@@ -14,6 +14,7 @@ use weida_bridge::{
 use weida_testkit::eventually;
 
 use crate::broker::{Broker, Peer, payload};
+use crate::reload::reload;
 use crate::world::{PATIENCE, World, envelope, sink};
 
 /// Completion is the broker's word, and its level is what the operator says of the node. [amqp 21 B-04]
@@ -282,4 +283,99 @@ async fn amqp_9_a_broker_without_credit_for_us_is_waited_for() {
     );
     drop(peer);
     world.stop().await;
+}
+
+async fn attached(broker: &Broker) -> Peer {
+    let mut peer = broker.accept().await;
+    peer.attached().await;
+    peer
+}
+
+async fn expect_unsettled(peer: &mut Peer, payloads: &[&str]) {
+    for expected in payloads {
+        assert_eq!(payload(&peer.delivered().await.2), expected.as_bytes());
+    }
+}
+
+#[tokio::test]
+async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "1"), ("a", "2"), ("a", "3")]);
+    for payloads in [&["1", "2", "3"][..], &["1", "2", "3"], &["1"], &["1"]] {
+        expect_unsettled(&mut attached(&broker).await, payloads).await;
+    }
+    let mut peer = attached(&broker).await;
+    accept(&mut peer, "2").await;
+    accept(&mut peer, "3").await;
+    all_acknowledged(&mut source).await;
+    let [(letter, cause)] = &*world.fabric.buried() else {
+        panic!("{:?}", world.fabric.buried());
+    };
+    assert_eq!(letter.payload, "1");
+    assert_eq!(*cause, DropCause::AttemptsExhausted);
+}
+
+#[tokio::test]
+async fn broker_that_withdraws_its_credit_gets_no_second_copy() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "1")]);
+    let mut peer = attached(&broker).await;
+    let (link, first, _) = peer.delivered().await;
+    peer.machine.withdraw_credit(link);
+    peer.flush().await;
+    assert!(eventually(|| !world.fabric.route("out").is_connected(), PATIENCE).await);
+    source.push(Some(1), envelope("a", "2"));
+    source.acks(&mut Vec::new()).now_or_never();
+    peer.machine.restore_credit(link);
+    accept(&mut peer, "2").await;
+    peer.settle(link, &first, DeliveryState::Accepted).await;
+    all_acknowledged(&mut source).await;
+    assert_eq!(world.metrics.connects.get(), 1);
+}
+
+#[tokio::test]
+async fn reload_resends_only_the_unsettled_and_keeps_the_order() {
+    let broker = Broker::start().await;
+    let (world, mut source) = start_route(&broker, &[("a", "1"), ("a", "2"), ("a", "3")]);
+    let mut old = attached(&broker).await;
+    let (link, first, _) = old.delivered().await;
+    expect_unsettled(&mut old, &["2", "3"]).await;
+    let fabric = world.fabric.clone();
+    let routes = reload(&fabric, "out");
+    world.begin_stop();
+    source.push(Some(3), envelope("a", "4"));
+    source.acks(&mut Vec::new()).now_or_never();
+    old.settle(link, &first, DeliveryState::Accepted).await;
+    assert!(eventually(|| fabric.counters("out").delivered == 1, PATIENCE).await);
+    drop(old);
+    world.stop().await;
+
+    let ends = (vec![], vec![sink(Pattern::Pull)]);
+    let _world = World::start_on(fabric, routes, &broker, ends, |_| {});
+    let mut peer = attached(&broker).await;
+    for expected in ["2", "3", "4"] {
+        accept(&mut peer, expected).await;
+    }
+    all_acknowledged(&mut source).await;
+}
+
+#[tokio::test]
+async fn full_queue_keeps_its_order_and_holds_up_no_other_subject() {
+    let broker = Broker::start().await;
+    let (_world, mut source) = start_route(&broker, &[("full", "1"), ("full", "2")]);
+    let mut peer = attached(&broker).await;
+    let error = ErrorBody::new(Condition::ResourceLimitExceeded, "full");
+    for expected in ["1", "2", "1", "1"] {
+        let (link, delivery, message) = peer.delivered().await;
+        assert_eq!(payload(&message), expected.as_bytes());
+        let full = DeliveryState::Rejected(Some(error.clone()));
+        peer.settle(link, &delivery, full).await;
+    }
+    let (link, probe, _) = peer.delivered().await;
+    source.push(Some(2), envelope("free", "3"));
+    source.acks(&mut Vec::new()).now_or_never();
+    accept(&mut peer, "3").await;
+    peer.settle(link, &probe, DeliveryState::Accepted).await;
+    accept(&mut peer, "2").await;
+    all_acknowledged(&mut source).await;
 }

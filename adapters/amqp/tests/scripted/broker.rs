@@ -70,7 +70,7 @@ pub(crate) enum Settled {
 /// A message that the client published.
 pub(crate) struct Message {
     pub(crate) routing_key: String,
-    header: Vec<u8>,
+    pub(crate) header: Vec<u8>,
     pub(crate) body: String,
 }
 
@@ -235,6 +235,12 @@ impl Peer {
     /// Nacks all messages of the channel up to this one.
     pub(crate) async fn nack(&mut self, nth: u64) {
         self.say(NACK, &[&nth.to_be_bytes()[..], &[1]].concat())
+            .await;
+    }
+
+    /// Answers one message of the channel with `ACK` or `NACK`.
+    pub(crate) async fn answer(&mut self, method: Method, nth: u64) {
+        self.say(method, &[&nth.to_be_bytes()[..], &[0]].concat())
             .await;
     }
 

@@ -9,6 +9,8 @@
 mod bad_input;
 mod broker;
 mod failures;
+#[path = "../support/reload.rs"]
+mod reload;
 mod sink;
 mod source;
 mod world;

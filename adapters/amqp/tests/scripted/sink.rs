@@ -4,8 +4,9 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::time::timeout;
 use weida_bridge::{AckAction, DropCause, Envelope, SourceHandle};
+use weida_testkit::eventually;
 
-use crate::broker::{BLOCKED, CHANNEL_CLOSE, Message, Peer, SELECT, UNBLOCKED};
+use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};
 use crate::world::{A_WHILE, PATIENCE, World, message};
 
 pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
@@ -255,5 +256,120 @@ async fn headers_larger_than_a_frame_are_dead_lettered() {
         dead_letters(&world),
         [("large".to_owned(), DropCause::MetaTooLarge)]
     );
+    world.end(peer).await;
+}
+
+async fn expect_bodies(peer: &mut Peer, bodies: &[&str]) {
+    for body in bodies {
+        assert_eq!(peer.message().await.body, *body);
+    }
+}
+
+async fn block(world: &World, peer: &mut Peer) {
+    peer.say(BLOCKED, b"\x0dlow on memory").await;
+    world.expect_reason("has blocked publishing").await;
+}
+
+#[tokio::test]
+async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    push_all(&mut source, numbers(3));
+    for bodies in [&["0", "1", "2"][..], &["0", "1", "2"], &["0"], &["0"]] {
+        expect_bodies(&mut world.peer().await, bodies).await;
+    }
+    let mut peer = world.peer().await;
+    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["1", "2"]);
+    let poison = ("0".to_owned(), DropCause::AttemptsExhausted);
+    assert_eq!(dead_letters(&world), [poison]);
+    world.end(peer).await;
+}
+
+/// A proxy or an operator may close a blocked connection.
+#[tokio::test]
+async fn connection_losses_during_an_alarm_make_no_poison_message() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    push_all(&mut source, numbers(2));
+    for _ in 0..4 {
+        let mut peer = world.peer().await;
+        expect_bodies(&mut peer, &["0"]).await;
+        block(&world, &mut peer).await;
+    }
+    let mut peer = world.peer().await;
+    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["0", "1"]);
+    assert_eq!(dead_letters(&world), []);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn reload_during_an_alarm_resends_only_the_unconfirmed_and_keeps_the_order() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut old = world.peer().await;
+    push_all(&mut source, numbers(3));
+    expect_bodies(&mut old, &["0", "1", "2"]).await;
+    block(&world, &mut old).await;
+    push_all(&mut source, [message("a", "3")]);
+    let fabric = world.fabric.clone();
+    let confirm_one = async move {
+        old.confirm(1).await;
+        assert!(eventually(|| fabric.counters("r").delivered == 1, PATIENCE).await);
+    };
+    let mut world = world.reload_sink(confirm_one).await;
+    let mut peer = world.peer().await;
+    let (accepted, _) = serve(&mut peer, &mut source, |_| None).await;
+    assert_eq!(accepted, ["1", "2", "3"]);
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn full_queue_holds_up_no_other_routing_key() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    let full = (0..300).map(|_| message("full", "x"));
+    push_all(&mut source, full.chain([message("free", "x")]));
+    let mut nth = 1;
+    while peer.message().await.routing_key == "full" {
+        assert!(nth < 300, "the other key is not sent");
+        peer.answer(NACK, nth).await;
+        nth += 1;
+    }
+    peer.answer(ACK, nth).await;
+    assert!(eventually(|| world.fabric.counters("r").delivered == 1, PATIENCE).await);
+    assert_eq!(dead_letters(&world), []);
+}
+
+/// A headers exchange can route one message and return another with the same routing key.
+#[tokio::test]
+async fn returned_message_is_not_lost_to_another_with_the_same_id() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    let with_id = |mut envelope: Envelope| {
+        envelope.meta.push("message-id", "1").unwrap();
+        envelope
+    };
+    push_all(&mut source, numbers(2).map(with_id));
+    peer.message().await;
+    let second = peer.message().await;
+    peer.give_back(&second).await;
+    peer.answer(ACK, 1).await;
+    // The sink cannot tell which one came back.
+    world.expect_reason("basic.return").await;
+    peer.answer(ACK, 2).await;
+    for (nth, body) in [(3, "0"), (4, "1")] {
+        expect_bodies(&mut peer, &[body]).await;
+        peer.answer(ACK, nth).await;
+    }
+    expect_acknowledged(&mut source).await;
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn routing_key_above_255_bytes_is_dead_lettered_and_not_truncated() {
+    let (mut world, mut source) = World::with_sink(|_| {}).await;
+    let mut peer = world.peer().await;
+    let sized = |size: usize| message(&"k".repeat(size), &size.to_string());
+    push_all(&mut source, [256, 255].map(sized));
+    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["255"]);
+    let too_long = ("256".to_owned(), DropCause::NameTooLong);
+    assert_eq!(dead_letters(&world), [too_long]);
     world.end(peer).await;
 }

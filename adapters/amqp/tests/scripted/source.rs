@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::{Declared, Queue, Topology};
-use weida_bridge::{ConnectionState, Delivery, DeliveryClass, DropCause, Outcome, SinkHandle};
+use weida_bridge::{
+    ConnectionState, Delivery, DeliveryClass, DropCause, Envelope, Outcome, SinkHandle,
+};
 use weida_testkit::eventually;
 
 use crate::broker::{ACK, CANCEL, CHANNEL_CLOSE, CONSUME, Method, NACK, Peer, Settled};
+use crate::sink::push_all;
 use crate::world::{A_WHILE, PATIENCE, World};
 
 /// Every method with which a consumer takes, settles or returns messages.
@@ -229,4 +232,41 @@ async fn status_names_the_queue_and_quotes_the_broker() {
         .await;
     peer.expect(&[CONSUME]).await;
     world.end(peer).await;
+}
+
+#[tokio::test]
+async fn lost_connection_leaves_its_messages_to_the_redelivery() {
+    let (mut world, mut sink) = World::with_source(|_| {}).await;
+    let mut old = world.peer().await;
+    deliver(&world, &mut old, 3).await;
+    let at_sink = take(&mut sink, 1).await;
+    drop(old);
+    let mut peer = world.peer().await;
+    sink.complete([(at_sink[0].id, Outcome::Unavailable)]);
+    assert_eq!(world.fabric.route("r").unfinished(), 0);
+    deliver(&world, &mut peer, 3).await;
+    let taken = take(&mut sink, 3).await;
+    accept(&sink, &taken);
+    assert_eq!(peer.settled().await, Settled::Ack(3));
+    world.end(peer).await;
+}
+
+#[tokio::test]
+async fn many_number_headers_and_the_loop_mark_cross_from_queue_to_exchange() {
+    let number = |n: u8| [&[3][..], format!("h{n:02}I\0\0\0").as_bytes(), &[n]].concat();
+    let mut headers = Vec::from_iter((0..50).map(number));
+    headers.push(b"\x0bx-weida-viaS\0\0\0\x100123456789abcdef".to_vec());
+    let (mut reading, mut sink) = World::with_source(|_| {}).await;
+    let mut queue = reading.peer().await;
+    queue.deliver(1, &headers.concat()).await;
+    let envelope = Envelope::clone(&take(&mut sink, 1).await[0].envelope);
+    assert_eq!(envelope.via.len(), 1);
+
+    let (mut writing, mut source) = World::with_sink(|_| {}).await;
+    push_all(&mut source, [envelope]);
+    let published = writing.peer().await.message().await.header;
+    for header in headers {
+        let mut windows = published.windows(header.len());
+        assert!(windows.any(|bytes| bytes == header), "{header:?}");
+    }
 }

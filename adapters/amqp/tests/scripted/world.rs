@@ -22,6 +22,7 @@ use weida_bridge::{
 use weida_testkit::eventually;
 
 use crate::broker::{Peer, serve};
+use crate::reload::reload;
 
 /// Longest that a step may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -142,8 +143,24 @@ impl World {
         (Self::start(fabric, config, |_| {}).await, probe)
     }
 
-    async fn start(
+    /// Replaces the connector of [`with_sink`](Self::with_sink), as a reload does. `old`
+    /// plays the broker while the previous connector drains.
+    pub(crate) async fn reload_sink(mut self, old: impl Future<Output = ()>) -> Self {
+        let routes = reload(&self.fabric, "r");
+        self.stop.cancel();
+        old.await;
+        let ended = timeout(PATIENCE, self.tasks.join_next()).await;
+        ended.unwrap().unwrap().unwrap();
+        Self::start_on(self.fabric, routes, sink_config(), |_| {}).await
+    }
+
+    async fn start(fabric: MemoryFabric, config: ConnectorConfig, change: fn(&mut Broker)) -> Self {
+        Self::start_on(fabric.clone(), Arc::new(fabric), config, change).await
+    }
+
+    async fn start_on(
         fabric: MemoryFabric,
+        routes: Arc<dyn Fabric>,
         mut config: ConnectorConfig,
         change: fn(&mut Broker),
     ) -> Self {
@@ -153,7 +170,7 @@ impl World {
         change(&mut broker);
         config.brokers.push(broker);
         config.drain_timeout = PATIENCE / 2;
-        let connector = Connector::new(config, Arc::new(fabric.clone())).unwrap();
+        let connector = Connector::new(config, routes).unwrap();
         let metrics = Arc::clone(&connector.metrics()[0].1);
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (ready, peers) = mpsc::channel(1);

@@ -15,7 +15,7 @@ pub(super) struct Returns(Arc<Mutex<Book>>);
 struct Book {
     /// Routing keys whose message ids follow in the next header of their channel.
     coming: HashMap<u16, Box<[u8]>>,
-    /// By message id; of several messages with one id and one key, any is as good as another.
+    /// By message ID. Messages with the same ID and routing key cannot be told apart.
     back: HashMap<Box<[u8]>, Vec<Back>>,
 }
 

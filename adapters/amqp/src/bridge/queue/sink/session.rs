@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -45,6 +46,10 @@ struct Published {
     /// The ordering key's hash.
     key: u64,
     routing_key: String,
+    /// The hash of the `message-id`.
+    message_id: u64,
+    /// Whether a `basic.return` that was matched to another message may have been for this one.
+    may_be_returned: bool,
     size: usize,
     is_persistent: bool,
     /// Whether the message may be sent again if the broker might already have it.
@@ -82,6 +87,8 @@ pub(super) struct Session<'a> {
     has_routed: bool,
     /// Whether a queue or binding that the route declared has been deleted.
     must_redeclare: bool,
+    /// Whether the broker has blocked publishing on the connection.
+    is_blocked: bool,
 }
 
 impl<'a> Session<'a> {
@@ -96,6 +103,7 @@ impl<'a> Session<'a> {
             completed: Vec::new(),
             has_routed: false,
             must_redeclare: false,
+            is_blocked: false,
         }
     }
 
@@ -124,7 +132,6 @@ impl<'a> Session<'a> {
     async fn publish(&mut self, stop: &CancellationToken, drain: Duration) -> Result<(), Fault> {
         let mut stopped = pin!(stop.cancelled());
         let mut deadline = None;
-        let mut is_blocked = false;
         let mut batch = Vec::new();
         loop {
             while let Some(Some((message, answer))) = self.confirms.next().now_or_never() {
@@ -133,27 +140,27 @@ impl<'a> Session<'a> {
             if let Some((_, fault)) = self.unconfirmed.first() {
                 return Err(fault.clone());
             }
-            if !is_blocked && std::mem::take(&mut self.must_redeclare) {
+            if !self.is_blocked && std::mem::take(&mut self.must_redeclare) {
                 let config = &self.sink.config;
                 let declared = config
                     .topology
                     .prepare_exchange(self.channel, &config.exchange);
                 stop.run_until_cancelled(declared).await.transpose()?;
             }
-            if !is_blocked {
+            if !self.is_blocked {
                 self.send_unsent();
             }
             self.sink.handle.complete(self.completed.drain(..));
             if deadline.is_some() && self.is_drained() {
                 return Ok(());
             }
-            let room = if is_blocked { 0 } else { self.room() };
+            let room = if self.is_blocked { 0 } else { self.room() };
             tokio::select! {
                 biased;
                 () = &mut stopped, if deadline.is_none() => deadline = Some(Instant::now() + drain),
                 state = self.sink.connection.changed() => {
                     let state = state?;
-                    is_blocked = !matches!(state, ConnectionState::Connected);
+                    self.is_blocked = !matches!(state, ConnectionState::Connected);
                     self.sink.handle.set_state(state);
                 }
                 Some((message, answer)) = self.confirms.next() => self.on_answer(message, answer),
@@ -232,6 +239,9 @@ impl<'a> Session<'a> {
             id: delivery.id,
             key: delivery.key,
             routing_key: String::new(),
+            message_id: BuildHasherDefault::<DefaultHasher>::new()
+                .hash_one(&message.properties.message_id),
+            may_be_returned: false,
             size: message.payload.len(),
             is_persistent: message.properties.persistent,
             may_repeat: config.route.delivery == DeliveryClass::AtLeastOnce
@@ -269,7 +279,26 @@ impl<'a> Session<'a> {
     fn on_answer(&mut self, message: Published, answer: Result<Answer, Fault>) {
         self.sink.metrics.in_flight.sub(1);
         let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
+        if matches!(answer, Ok(Answer::Unroutable)) {
+            // Returns are matched by ID and routing key, and senders may repeat an ID.
+            for other in self
+                .confirms
+                .iter_mut()
+                .filter_map(|other| other.0.as_mut())
+            {
+                other.may_be_returned |=
+                    other.message_id == message.message_id && other.routing_key == *key;
+            }
+        }
         let (outcome, reason) = match answer {
+            Ok(Answer::Confirmed) if message.may_be_returned && message.may_repeat => {
+                let reason = format!(
+                    "exchange {exchange:?} returned one of several messages with the same \
+                     message-id and routing key {key:?}; sending them one at a time"
+                );
+                self.sink.pacing.slow_down(self.confirms.len());
+                (Outcome::Unavailable, reason)
+            }
             Ok(Answer::Confirmed) => return self.on_confirmed(&message),
             Ok(Answer::Unroutable) if self.sink.config.topology.binds(exchange, key) => {
                 let reason = format!(
@@ -418,6 +447,11 @@ impl<'a> Session<'a> {
                 Closure::Message(outcome) if cause == Some(at) => outcome.clone(),
                 // `Indeterminate` would make the route suspect a message that is not at fault.
                 Closure::Message(_) | Closure::Exchange if was_discarded || message.may_repeat => {
+                    Outcome::Unavailable
+                }
+                // The broker was not reading, so no message can have ended the connection.
+                Closure::Connection if self.is_blocked && message.may_repeat => {
+                    self.sink.handle.count_attempt(message.id);
                     Outcome::Unavailable
                 }
                 Closure::Message(_) | Closure::Exchange | Closure::Connection => {
