@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{AckOn, DeliveryClass, Fabric, MemoryFabric, Pattern, Route, SourceHandle};
 use weida_nats::client::{Broker, BrokerSink, StreamTarget, Target};
-use weida_nats::codec::{HeaderBlock, Publish};
+use weida_nats::codec::{HeaderBlock, Publish, ServerOp};
 use weida_testkit::eventually;
 
 use crate::server::{INFO, PATIENCE, Peer, Server};
@@ -17,6 +17,8 @@ const FULL: &str =
     r#"{"error":{"code":503,"err_code":10077,"description":"maximum messages exceeded"}}"#;
 const UNLIMITED: &str = r#"{"config":{"discard":"old"}}"#;
 const NO_ROOM: &str = r#"{"config":{"discard":"new","max_msgs":9},"state":{"messages":9}}"#;
+const STARTING: &str =
+    r#"{"error":{"code":503,"err_code":10008,"description":"temporarily unavailable"}}"#;
 const SHORT: Duration = Duration::from_millis(100);
 
 /// Starts a route to stream `S` with messages to `subjects`, whose payloads count from 0.
@@ -27,6 +29,7 @@ fn start(
 ) -> (World, MemoryFabric, SourceHandle) {
     let fabric = MemoryFabric::new();
     fabric.add_route("out", RouteSettings::default());
+    fabric.keep_letters();
     let mut source = fabric.source(&"out".into()).unwrap();
     for (number, subject) in subjects.iter().enumerate() {
         let mut message = envelope(subject);
@@ -149,5 +152,73 @@ async fn hanging_server_gets_one_copy_per_connection_and_poisons_nothing() {
     let publish = next(&mut peer, UNLIMITED).await;
     peer.reply(&publish, STORED).await;
     all_delivered(&fabric, 1).await;
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn restarted_server_gets_the_unanswered_messages_in_order() {
+    let server = Server::bind().await;
+    let (world, fabric, mut source) = start(&server, &["a"; 4], |_| {});
+    source.acks(&mut Vec::new()).await;
+    let mut peer = server.accept(INFO).await;
+    let mut ids = Vec::new();
+    for _ in 0..4 {
+        ids.push(id(&next(&mut peer, UNLIMITED).await));
+    }
+    drop(peer);
+    // A stream that is still starting could lose one message and store the next.
+    let mut peer = server.accept(INFO).await;
+    let first = next(&mut peer, STARTING).await;
+    assert!(timeout(SHORT, next(&mut peer, STARTING)).await.is_err());
+    peer.reply(&first, STORED).await;
+    let mut resent = vec![id(&first)];
+    for _ in 1..4 {
+        let publish = next(&mut peer, UNLIMITED).await;
+        peer.reply(&publish, STORED).await;
+        resent.push(id(&publish));
+    }
+    assert_eq!(resent, ids);
+    assert!(eventually(|| fabric.counters("out").delivered == 4, PATIENCE).await);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn poison_and_denied_messages_are_dead_lettered_and_the_rest_arrive_in_order() {
+    let server = Server::bind().await;
+    let subjects = ["a", "poison", "a", "denied", "a", "denied", "a"];
+    let (world, fabric, mut source) = start(&server, &subjects, |_| {});
+    source.acks(&mut Vec::new()).await;
+    let mut stored = Vec::new();
+    let serve = async {
+        let mut peer = server.accept(INFO).await;
+        loop {
+            let publish = next(&mut peer, UNLIMITED).await;
+            match publish.subject.as_str() {
+                "poison" => {
+                    drop(peer);
+                    peer = server.accept(INFO).await;
+                }
+                "denied" => {
+                    let denial = r#"Permissions Violation for Publish to "denied""#;
+                    peer.say(&ServerOp::Error(denial.into())).await;
+                }
+                _ => {
+                    peer.reply(&publish, STORED).await;
+                    if !stored.contains(&publish.payload) {
+                        stored.push(publish.payload);
+                    }
+                }
+            }
+        }
+    };
+    let is_done = || {
+        let counters = fabric.counters("out");
+        (counters.delivered, counters.dead_lettered.total()) == (4, 3)
+    };
+    tokio::select! {
+        () = serve => {}
+        is_done = eventually(is_done, PATIENCE) => assert!(is_done, "{:?}", fabric.counters("out")),
+    }
+    assert_eq!(stored, ["0", "2", "4", "6"]);
     world.stop().await;
 }

@@ -59,6 +59,9 @@ pub(super) struct StreamSession {
     window: PublishWindow,
     /// The subjects of the stream, when it was last found.
     subjects: Option<Vec<String>>,
+    /// What the stream is assumed to accept if its state cannot be read: nothing until it has
+    /// stored a message, because it may still be starting.
+    assumed_room: Room,
     /// The publishes that the stream has stored, or had already, since the last `send`.
     stored: u64,
     duplicates: u64,
@@ -79,6 +82,7 @@ impl StreamSession {
             next_token: INFO_TOKEN + 1,
             window: PublishWindow::new(connection.answer_timeout, Instant::now()),
             subjects: None,
+            assumed_room: Room::NONE,
             stored: 0,
             duplicates: 0,
         };
@@ -92,7 +96,7 @@ impl StreamSession {
             return;
         }
         let Some(subject) = &self.options.info_subject else {
-            return self.window.on_info(Room::UNLIMITED, Room::NONE, now);
+            return self.window.on_info(self.assumed_room, Room::NONE, now);
         };
         let request = PublishRef {
             subject,
@@ -171,6 +175,7 @@ impl StreamSession {
         };
         match result {
             Ok(is_duplicate) => {
+                self.assumed_room = Room::UNLIMITED;
                 self.stored += u64::from(!is_duplicate);
                 self.duplicates += u64::from(is_duplicate);
                 outbox.delivered.push(message.id);
@@ -208,7 +213,6 @@ impl StreamSession {
     }
 
     fn on_info(&mut self, payload: &[u8], outbox: &Outbox) {
-        // Without an answer the limits are unknown, and only a refusal ends pipelining.
         let info = read_answer(payload).ok();
         self.subjects = info.as_ref().and_then(|info| {
             serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
@@ -221,7 +225,7 @@ impl StreamSession {
                 .map(|message| message.stored_size)
                 .sum(),
         };
-        let free = info.as_ref().map_or(Room::UNLIMITED, free_room);
+        let free = info.as_ref().map_or(self.assumed_room, free_room);
         self.window.on_info(free, in_flight, Instant::now());
     }
 
@@ -232,7 +236,7 @@ impl StreamSession {
             .is_some()
         {
             self.window
-                .on_info(Room::UNLIMITED, Room::NONE, Instant::now());
+                .on_info(self.assumed_room, Room::NONE, Instant::now());
         }
     }
 
