@@ -18,6 +18,8 @@ use crate::codec::Subject;
 
 /// How often an unconfirmed acknowledgement is sent.
 const ACK_TRIES: u32 = 3;
+/// How many confirmed acknowledgements are remembered.
+const MAX_CONFIRMED: usize = 1024;
 
 /// The messages of one consumer, by stream sequence.
 #[derive(Debug, Default)]
@@ -29,12 +31,17 @@ pub(crate) struct PendingAcks {
     unsent: VecDeque<u64>,
     /// The deadline, sequence and try of each sent acknowledgement, oldest first.
     unconfirmed: VecDeque<(Instant, u64, u32)>,
+    /// The sequence, timestamp and acknowledgement of the last confirmed messages. A redelivery can
+    /// cross an acknowledgement, and a killed server forgets its last ones.
+    confirmed: VecDeque<(u64, u64, AckKind)>,
 }
 
 #[derive(Debug)]
 struct Entry {
     address: AckAddress,
     state: State,
+    /// The server has forgotten this delivery, and takes no acknowledgement until it repeats it.
+    is_forgotten: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +60,11 @@ impl PendingAcks {
         self.entries.contains_key(&seq)
     }
 
+    /// Returns whether the server has recently confirmed this message's acknowledgement.
+    pub(crate) fn was_confirmed(&self, seq: u64) -> bool {
+        self.confirmed.iter().any(|(other, ..)| *other == seq)
+    }
+
     /// Returns how many more messages fit below `limit`.
     pub(crate) fn room(&self, limit: u32) -> u32 {
         limit.saturating_sub(u32::try_from(self.entries.len()).unwrap_or(u32::MAX))
@@ -67,25 +79,38 @@ impl PendingAcks {
         })
     }
 
-    /// Records a delivery. Returns `false` for the redelivery of a message that is already held.
+    /// Records a delivery. Returns `false` for the redelivery of a message that is already held or
+    /// was recently acknowledged.
     pub(crate) fn insert(&mut self, address: AckAddress) -> bool {
         let seq = address.stream_seq;
-        let Some(entry) = self.entries.get_mut(&seq) else {
-            let state = State::Routed;
-            self.entries.insert(seq, Entry { address, state });
-            return true;
-        };
-        entry.address = address;
-        if matches!(entry.state, State::Acking { .. }) {
+        let known = self.entries.get(&seq).map(|entry| entry.state);
+        let known = known.or_else(|| {
+            // A first delivery comes from a consumer that was reset in order to replay the stream.
+            if address.delivered == 1 {
+                return None;
+            }
+            let mut confirmed = self.confirmed.iter();
+            let &(.., kind) = confirmed.rfind(|old| (old.0, old.1) == (seq, address.timestamp))?;
+            Some(State::Acking { kind, tries: 0 })
+        });
+        let state = known.unwrap_or(State::Routed);
+        if matches!(state, State::Acking { .. }) {
             self.unsent.push_back(seq);
         }
-        false
+        let entry = Entry {
+            address,
+            state,
+            is_forgotten: false,
+        };
+        self.entries.insert(seq, entry);
+        known.is_none()
     }
 
-    /// Returns the messages that are not acknowledged, in stream order.
+    /// Returns the messages that the server has delivered and that are not acknowledged, in stream
+    /// order.
     pub(crate) fn held(&self) -> impl Iterator<Item = &AckAddress> {
         self.entries.values().filter_map(|entry| match entry.state {
-            State::Routed | State::Returned => Some(&entry.address),
+            State::Routed | State::Returned => (!entry.is_forgotten).then_some(&entry.address),
             State::Acking { .. } => None,
         })
     }
@@ -101,6 +126,10 @@ impl PendingAcks {
     pub(crate) fn acknowledge(&mut self, seq: u64, kind: AckKind) {
         if let Some(entry) = self.entries.get_mut(&seq) {
             self.returned -= usize::from(entry.state == State::Returned);
+            if entry.is_forgotten {
+                self.entries.remove(&seq);
+                return;
+            }
             entry.state = State::Acking { kind, tries: 0 };
             self.unsent.push_back(seq);
         }
@@ -148,7 +177,11 @@ impl PendingAcks {
         let State::Acking { kind, .. } = self.entries.get(&seq)?.state else {
             return None;
         };
-        self.entries.remove(&seq);
+        let timestamp = self.entries.remove(&seq)?.address.timestamp;
+        if self.confirmed.len() == MAX_CONFIRMED {
+            self.confirmed.pop_front();
+        }
+        self.confirmed.push_back((seq, timestamp, kind));
         while let Some(&(_, seq, tries)) = self.unconfirmed.front()
             && !self.is_at_try(seq, tries)
         {
@@ -188,7 +221,18 @@ impl PendingAcks {
     }
 
     /// Queues all unconfirmed acknowledgements for a new connection.
-    pub(crate) fn reconnected(&mut self) {
+    ///
+    /// The server has forgotten any delivery after `last_delivered`, and is going to repeat it.
+    /// Such messages are removed from `buffered`, where they would overtake earlier ones.
+    pub(crate) fn reconnected<T>(&mut self, last_delivered: u64, buffered: &mut Vec<(u64, T)>) {
+        for (seq, _) in buffered.extract_if(.., |(seq, _)| *seq > last_delivered) {
+            self.entries.remove(&seq);
+        }
+        self.entries.retain(|seq, entry| {
+            entry.is_forgotten |= *seq > last_delivered;
+            !(entry.is_forgotten && matches!(entry.state, State::Acking { .. }))
+        });
+        self.confirmed.retain(|(seq, ..)| *seq <= last_delivered);
         self.unconfirmed.clear();
         let entries = self.entries.iter();
         let acking = entries.filter(|(_, entry)| matches!(entry.state, State::Acking { .. }));
@@ -240,11 +284,40 @@ mod tests {
         let (mut pending, now) = pending(2);
         pending.acknowledge(1, AckKind::Ack);
         pending.next_ack(now);
-        pending.reconnected();
+        pending.reconnected::<()>(2, &mut Vec::new());
         assert_eq!(pending.next_ack(now).map(|ack| ack.0), Some(1));
         assert_eq!(pending.next_ack(now), None);
         assert!(!pending.insert(address(1, 2, 7)));
         assert_eq!(pending.next_ack(now).unwrap().1, address(1, 2, 7).subject);
+    }
+
+    #[test]
+    fn forgotten_delivery_is_neither_held_nor_acknowledged_until_it_is_repeated() {
+        let (mut pending, now) = pending(5);
+        pending.acknowledge(2, AckKind::Ack);
+        let mut buffered = vec![(5, ())];
+        pending.reconnected(1, &mut buffered);
+        assert!(buffered.is_empty());
+        assert!(pending.held().eq([&address(1, 1, 7)]));
+        pending.acknowledge(3, AckKind::Ack);
+        assert_eq!(pending.next_ack(now), None);
+        let is_new = [2, 3, 4, 5].map(|seq| pending.insert(address(seq, 1, 7)));
+        assert_eq!(is_new, [true, true, false, true]);
+        assert_eq!(pending.held().count(), 5);
+    }
+
+    #[test]
+    fn redelivery_of_an_acknowledged_message_is_only_acknowledged_again() {
+        let (mut pending, now) = pending(3);
+        for seq in 1..=3 {
+            pending.acknowledge(seq, AckKind::Term);
+            pending.next_ack(now);
+            pending.confirm(seq);
+        }
+        assert!(!pending.insert(address(1, 2, 7)));
+        assert_eq!(pending.next_ack(now).unwrap().2, AckKind::Term);
+        assert!(pending.insert(address(2, 1, 7)), "replayed");
+        assert!(pending.insert(address(3, 2, 8)), "another message");
     }
 
     #[test]

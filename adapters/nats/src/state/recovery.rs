@@ -2,21 +2,28 @@
 //!
 //! After a kill or a lost connection, the server would send new messages at once and the missing
 //! ones only after `ack_wait`. During a recovery the source buffers what it receives, and passes it
-//! on in stream order once nothing is missing or the missing messages' `ack_wait` has passed.
+//! on in stream order once nothing is missing. If another client holds the missing messages, the
+//! recovery ends when the source has asked for them in vain after their `ack_wait`.
+
+#[cfg(test)]
+mod simulation;
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The most missing messages that are buffered in addition to the route's `in_flight`.
-const MAX_MISSING: u32 = 4096;
+use super::PendingAcks;
+
+/// The most messages that are buffered in addition to the route's `in_flight`.
+const MAX_BUFFERED: u32 = 8192;
 /// Allows for the server's timer.
 const MARGIN: Duration = Duration::from_millis(500);
-/// The time for expired messages to arrive. Each one that does restarts it.
-const GRACE: Duration = Duration::from_secs(1);
+/// The number of intervals after `ack_wait` in which the source pulls without a redelivery before
+/// it gives up. They are counted, not timed, because the connection or this process can stall.
+const QUIET_INTERVALS: u32 = 3;
 /// The consumer's state is checked after an interval that doubles between these bounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_millis(750);
 
 /// The position and counters of a consumer, as the server reports them.
 #[derive(Debug, Clone, Copy, Default)]
@@ -30,6 +37,17 @@ pub(crate) struct ConsumerState {
     pub(crate) waiting_pulls: u64,
 }
 
+impl ConsumerState {
+    /// Returns how many of the consumer's unacknowledged messages the source does not hold.
+    fn missing(&self, pending: &PendingAcks) -> u64 {
+        let range = self.ack_floor.saturating_add(1)..=self.last_stream_seq;
+        let held = pending
+            .held()
+            .filter(|message| range.contains(&message.stream_seq));
+        self.ack_pending.saturating_sub(held.count() as u64)
+    }
+}
+
 /// The wait for the missing messages of one consumer.
 #[derive(Debug)]
 pub(crate) struct Recovery {
@@ -38,66 +56,73 @@ pub(crate) struct Recovery {
     last: u64,
     /// When the server will have queued all missing messages for redelivery.
     expired_at: Instant,
-    ends_at: Instant,
-    /// A new message has arrived, so the server has nothing to redeliver before `expired_at`.
+    /// A new message has arrived, so the server had nothing to redeliver.
     saw_new: bool,
+    /// The source has pulled in this interval, after `expired_at`.
+    has_pulled: bool,
+    quiet_intervals: u32,
     interval: Duration,
     pub(crate) check_at: Instant,
 }
 
 impl Recovery {
-    /// Starts a recovery if the consumer awaits more acknowledgements than the `held` ones.
+    /// Starts a recovery if the consumer awaits acknowledgements for messages that are not held.
     pub(crate) fn start(
         state: &ConsumerState,
-        held: u64,
+        pending: &PendingAcks,
         ack_wait: Duration,
         now: Instant,
     ) -> Option<Self> {
-        let missing = state
-            .ack_pending
-            .checked_sub(held)
-            .filter(|count| *count > 0)?;
-        let expired_at = now + ack_wait + MARGIN;
-        Some(Self {
+        let missing = state.missing(pending);
+        (missing > 0).then(|| Self {
             missing: u32::try_from(missing).unwrap_or(u32::MAX),
             last: state.last_stream_seq,
-            expired_at,
-            ends_at: expired_at + GRACE,
+            expired_at: now + ack_wait + MARGIN,
             saw_new: false,
+            has_pulled: false,
+            quiet_intervals: 0,
             interval: MIN_INTERVAL,
             check_at: now + MIN_INTERVAL,
         })
     }
 
-    /// Records a message that was not held before.
-    pub(crate) fn on_message(&mut self, seq: u64, now: Instant) {
-        match seq > self.last {
+    /// Records a delivery. `is_new` is the result of [`PendingAcks::insert`].
+    pub(crate) const fn on_message(&mut self, seq: u64, is_new: bool) {
+        match is_new && seq > self.last {
             true => self.saw_new = true,
-            false => self.ends_at = self.ends_at.max(now + GRACE),
+            false => self.quiet_intervals = 0,
         }
     }
 
-    /// Returns how many messages the source may hold, given the route's limit.
-    pub(crate) fn limit(&self, in_flight: u32, now: Instant) -> u32 {
-        let missing = self.missing.min(MAX_MISSING);
-        if now >= self.expired_at {
-            // New messages may have taken the room that was meant for the missing ones.
-            in_flight.saturating_add(2 * missing)
-        } else if self.saw_new {
-            0
-        } else {
-            in_flight.saturating_add(missing)
+    /// Returns how many messages to pull now. Do not call it while the route is suspended.
+    pub(crate) fn pull(&mut self, pending: &PendingAcks, in_flight: u32, now: Instant) -> u32 {
+        if self.saw_new {
+            return 0;
         }
+        self.has_pulled |= now >= self.expired_at;
+        // Buffered messages do not take the room of the missing ones.
+        self.missing
+            .min(pending.room(in_flight.saturating_add(MAX_BUFFERED)))
     }
 
     /// Returns whether the recovery is over, and schedules the next check if not.
-    pub(crate) fn check(&mut self, state: &ConsumerState, held: u64, now: Instant) -> bool {
+    pub(crate) fn check(
+        &mut self,
+        state: &ConsumerState,
+        pending: &PendingAcks,
+        now: Instant,
+    ) -> bool {
         self.interval = MAX_INTERVAL.min(self.interval * 2);
-        self.check_at = now + self.interval;
         if now < self.expired_at {
-            self.check_at = self.check_at.min(self.expired_at);
+            self.check_at = self.expired_at.min(now + self.interval);
+        } else {
+            self.check_at = now + MAX_INTERVAL;
+            self.quiet_intervals += u32::from(std::mem::take(&mut self.has_pulled));
+            self.saw_new = false;
         }
-        state.ack_pending <= held || state.ack_floor >= self.last || self.ends_at <= now
+        state.missing(pending) == 0
+            || state.ack_floor >= self.last
+            || self.quiet_intervals >= QUIET_INTERVALS
     }
 
     /// Returns whether the recovery has lasted long enough to show in the route's status.
@@ -110,44 +135,34 @@ impl Recovery {
 mod tests {
     use super::*;
 
-    const ACK_WAIT: Duration = Duration::from_secs(30);
-
-    fn state(ack_floor: u64, ack_pending: u64) -> ConsumerState {
-        ConsumerState {
+    #[test]
+    fn recovery_ends_if_another_client_has_the_messages() {
+        let (ack_wait, pending, start) = (
+            Duration::from_secs(30),
+            PendingAcks::default(),
+            Instant::now(),
+        );
+        let state = |ack_floor| ConsumerState {
             ack_floor,
-            ack_pending,
+            ack_pending: 3,
             last_stream_seq: 10,
             ..ConsumerState::default()
+        };
+        let mut recovery = Recovery::start(&state(7), &pending, ack_wait, start).unwrap();
+        assert!(
+            recovery.check(&state(10), &pending, start),
+            "it has acknowledged them"
+        );
+        let (mut now, mut pulls) = (start, 0);
+        while !recovery.check(&state(7), &pending, now) {
+            if recovery.pull(&pending, 5, now) > 0 {
+                pulls += 1;
+                recovery.on_message(10 + u64::from(pulls), true);
+            }
+            now = recovery.check_at;
+            assert!(now < start + ack_wait + Duration::from_secs(3));
         }
-    }
-
-    #[test]
-    fn recovery_ends_when_nothing_is_missing() {
-        let now = Instant::now();
-        assert!(Recovery::start(&state(7, 3), 3, ACK_WAIT, now).is_none());
-        let mut recovery = Recovery::start(&state(7, 3), 1, ACK_WAIT, now).unwrap();
-        assert!(!recovery.check(&state(7, 5), 4, now));
-        assert!(recovery.check(&state(7, 5), 5, now), "redelivered");
-        assert!(
-            recovery.check(&state(10, 9), 0, now),
-            "acknowledged by another client"
-        );
-    }
-
-    #[test]
-    fn new_message_stops_pulling_until_the_missing_ones_expire() {
-        let now = Instant::now();
-        let mut recovery = Recovery::start(&state(7, 3), 0, ACK_WAIT, now).unwrap();
-        recovery.on_message(10, now);
-        assert_eq!(recovery.limit(5, now), 8);
-        recovery.on_message(11, now);
-        assert_eq!(recovery.limit(5, now + ACK_WAIT), 0);
-        let expired = now + ACK_WAIT + MARGIN;
-        assert_eq!(recovery.limit(5, expired), 8 + 3, "room beside 8 new ones");
-        assert!(!recovery.check(&state(7, 4), 2, expired));
-        assert!(
-            recovery.check(&state(7, 4), 2, expired + GRACE),
-            "another client holds them"
-        );
+        assert!(now > start + ack_wait);
+        assert_eq!(pulls, 1 + QUIET_INTERVALS);
     }
 }

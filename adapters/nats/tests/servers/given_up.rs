@@ -27,9 +27,13 @@ with_both! {
 
 /// A consumer that sends each message so often, a second after the last time.
 async fn impatient(client: &Client, max_deliver: u64) {
+    impatient_from(client, max_deliver, "all").await;
+}
+
+async fn impatient_from(client: &Client, max_deliver: u64, deliver_policy: &str) {
     let config = json!({
         "durable_name": "weida", "ack_policy": "explicit", "max_deliver": max_deliver,
-        "ack_wait": 1_000_000_000u64,
+        "ack_wait": 1_000_000_000u64, "deliver_policy": deliver_policy,
     });
     let request = json!({ "stream_name": "ORDERS", "config": config });
     let made = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
@@ -135,6 +139,39 @@ async fn message_exhausted_without_a_gateway_is_delivered_first(version: Version
     world.stop().await;
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
     assert_eq!((probe.seen(), &info["num_redelivered"]), (2, &json!(0)));
+}
+
+/// Version 2.10 moves the ack floor past these messages, so the gateway can only log an error.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
+    let versions = [Version::V2_12, Version::Current].map(async |version| {
+        let (server, client) = server_with_orders(version).await;
+        client.keep("orders.new", "before the consumer").await;
+        impatient_from(&client, 1, "new").await;
+        client.keep("orders.new", "killed").await;
+        take(&client, "killed").await;
+        client.settled("ORDERS", "weida", 0).await;
+        let relay = relay(&server).await;
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
+        let broker = broker_behind(&server, &relay);
+        let world = World::start(broker, fabric, vec![source], Vec::new());
+        assert_eq!(next(&probe).await.payload, "killed");
+        client.keep("orders.new", "plain").await;
+        assert_eq!(next(&probe).await.payload, "plain");
+        assert!(eventually(|| world.metrics.acked.get() == 2, PATIENCE).await);
+
+        relay.swallow();
+        client.keep("orders.new", "in transit").await;
+        client.settled("ORDERS", "weida", 0).await;
+        relay.cut();
+        relay.restore();
+        assert_eq!(next(&probe).await.payload, "in transit", "{version:?}");
+        world.stop().await;
+        assert_eq!(probe.seen(), 3);
+    });
+    join_all(versions).await;
 }
 
 /// A work queue has what nobody acknowledged: nothing that was given up hides behind messages that somebody has.

@@ -7,8 +7,9 @@ use weida_bridge::engine::RouteSettings;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::{Fabric, MemoryFabric, Outcome};
 use weida_nats::client::{StreamOrigin, StreamTarget, Target};
-use weida_testkit::{eventually, eventually_some};
+use weida_testkit::{TcpRelay, eventually, eventually_some};
 
+use crate::outages::{broker_behind, relay};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
 use crate::world::{
@@ -20,6 +21,9 @@ with_both! {
     exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill;
     paused_route_leaves_its_messages_to_another_gateway;
     pauses_do_not_use_up_max_deliver;
+    pull_requests_of_a_half_open_connection_take_no_messages_away;
+    second_gateway_continues_a_total_order;
+    old_message_does_not_acknowledge_one_of_a_recreated_stream;
     full_stream_keeps_the_order_while_it_is_drained;
     redelivered_message_is_stored_once;
 }
@@ -130,6 +134,94 @@ async fn pauses_do_not_use_up_max_deliver(version: Version) {
         (world.metrics.nacked.get(), world.metrics.redelivered.get()),
         (256, 256)
     );
+    world.stop().await;
+}
+
+async fn has_waiting_pulls(client: &Client, count: u64) {
+    let has_all = || async {
+        let info = client.ask("CONSUMER.INFO.ORDERS.weida", json!({})).await;
+        (info["num_waiting"] == count).then_some(())
+    };
+    assert!(eventually_some(has_all, PATIENCE).await.is_some());
+}
+
+async fn pull_requests_of_a_half_open_connection_take_no_messages_away(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let firewall = relay(&server).await;
+    let path = TcpRelay::start(firewall.addr(), 0).await.unwrap();
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let sources = vec![consumes(
+        "in",
+        StreamOrigin {
+            ack_wait: LONG,
+            ..orders()
+        },
+    )];
+    let world = World::start(broker_behind(&server, &path), fabric, sources, Vec::new());
+    has_waiting_pulls(&client, 2).await;
+    // Only the gateway learns that its connection has ended.
+    firewall.freeze();
+    path.redirect(([127, 0, 0, 1], server.port).into());
+    path.cut();
+    has_waiting_pulls(&client, 4).await;
+    for number in 0..MESSAGES {
+        client.keep("orders.new", &number.to_string()).await;
+    }
+    arrive_in_order(&probe).await;
+    world.stop().await;
+}
+
+/// Both gateways write to one route here, which therefore sees the order of the destination.
+async fn second_gateway_continues_a_total_order(version: Version) {
+    let (server, _client) = filled(version).await;
+    let origin = StreamOrigin {
+        in_flight: 1,
+        exclusive: true,
+        ack_wait: LONG,
+        ..orders()
+    };
+    let (first, probe) = start(&server, &origin);
+    probe.hold();
+    assert!(eventually(|| probe.held() == 1, PATIENCE).await);
+    let sources = vec![consumes("in", origin)];
+    let second = World::start(
+        broker_of(&server),
+        first.fabric.clone(),
+        sources,
+        Vec::new(),
+    );
+    second.here("in").await;
+    tokio::join!(first.stop(), async { probe.release_all() });
+    let mut last = 0;
+    while last < MESSAGES - 1 {
+        let payload = next(&probe).await.payload;
+        let number: u64 = str::from_utf8(&payload).unwrap().parse().unwrap();
+        assert!(number <= last + 1, "{number} after {last}");
+        last = last.max(number);
+    }
+    second.stop().await;
+}
+
+async fn old_message_does_not_acknowledge_one_of_a_recreated_stream(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let (world, probe) = start(&server, &orders());
+    probe.hold();
+    client.keep("orders.new", "old").await;
+    assert_eq!(next(&probe).await.payload, "old");
+    client.api("STREAM.DELETE.ORDERS", json!({})).await;
+    client.stream("ORDERS", &["orders.>"]).await;
+    for payload in ["first", "second"] {
+        client.keep("orders.new", payload).await;
+    }
+    for payload in ["first", "second"] {
+        assert_eq!(next(&probe).await.payload, payload);
+    }
+    probe.release(1);
+    assert!(eventually(|| world.fabric.counters("in").delivered == 1, PATIENCE).await);
+    client.settled("ORDERS", "weida", 2).await;
+    probe.release_all();
+    client.settled("ORDERS", "weida", 0).await;
     world.stop().await;
 }
 

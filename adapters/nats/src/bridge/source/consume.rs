@@ -12,7 +12,6 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use tracing::warn;
 use weida_bridge::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
@@ -44,6 +43,10 @@ pub(crate) struct Consumer {
     recalled: bool,
     /// Whether another client has taken messages from the consumer; `None` before the first pull.
     is_shared: Option<bool>,
+    /// The inbox of the last pull requests.
+    inbox: Option<String>,
+    /// The held messages were given up, and the next connection has to recover them.
+    was_reset: bool,
     exhausted: Exhausted,
     suspicion: Suspicion,
 }
@@ -68,6 +71,8 @@ impl Consumer {
             received: Vec::new(),
             recalled: false,
             is_shared: None,
+            inbox: None,
+            was_reset: false,
             exhausted: Exhausted::default(),
             suspicion: Suspicion::default(),
         }
@@ -94,9 +99,9 @@ impl Consumer {
         };
         metrics.redelivered.add(u64::from(address.delivered > 1));
         if self.pending.conflicts_with(&address) {
-            warn!(stream = address.stream(), "stream was recreated");
-            // The old messages are still delivered, but must not acknowledge the new ones.
-            self.offer_received();
+            // The route still delivers its old messages, which must not acknowledge the new ones.
+            self.received.clear();
+            self.was_reset = true;
             self.source = self.source.fork();
             self.pending = PendingAcks::default();
         }

@@ -23,9 +23,9 @@ impl Fetcher {
         })
     }
 
-    /// Subscribes to a new inbox, to which the following requests deliver.
-    pub(super) async fn subscribe(&mut self, line: &Line) -> Result<Reader, End> {
-        self.inbox = line.new_inbox();
+    /// Subscribes to `inbox`, to which the following requests deliver.
+    pub(super) async fn subscribe(&mut self, line: &Line, inbox: String) -> Result<Reader, End> {
+        self.inbox = inbox;
         let subscribed = line.subscribe(&format!("{}.*", self.inbox), None).await;
         subscribed.map_err(|_gone| End::LOST)
     }

@@ -71,7 +71,7 @@ impl Watch {
         let made = watch(&api, &self.stream, &filter, after);
         let bound = seat.attend(wire, made).await??;
         let mut ask = Fetcher::new(&api, &bound)?;
-        let mut reader = ask.subscribe(&line).await?;
+        let mut reader = ask.subscribe(&line, line.new_inbox()).await?;
         seat.round_trip(wire).await?;
         let mut pull = Pull::new(PullTerms::new(IN_HAND), Instant::now());
         let mut expected = 1;

@@ -3,8 +3,8 @@
 //! The route never fails a message back to the consumer, so only kills, restarts and other clients
 //! use up deliveries. The server announces each exhausted message once, to whoever is subscribed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 
 use serde_json::{Value as Json, json};
 use tracing::{error, warn};
@@ -14,7 +14,7 @@ use crate::client::{
     message_from,
 };
 use crate::codec::{QueueGroup, Subject, matches};
-use crate::state::ConsumerState;
+use crate::state::{ConsumerState, PendingAcks};
 
 /// The most messages that a scan finds.
 const MAX_SCANNED: usize = 4096;
@@ -26,10 +26,12 @@ const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
 #[derive(Debug, Default)]
 pub(super) struct Exhausted {
     sequences: BTreeSet<u64>,
-    /// The consumer before this process first pulled from it.
-    at_start: Option<ConsumerState>,
-    /// The stream was scanned for messages that were exhausted before this process started.
-    is_scanned: bool,
+    /// The consumer at the start of the connection, until the stream has been scanned for messages
+    /// that were exhausted before.
+    unscanned: Option<ConsumerState>,
+    /// Whether every unacknowledged message counts as exhausted. With a `max_deliver` of 1, servers
+    /// since 2.12 do not report how many there are.
+    resends_all: bool,
     /// The last scan was inconclusive, or the last fetch failed. Cleared periodically.
     is_scan_paused: bool,
     is_fetch_paused: bool,
@@ -40,27 +42,48 @@ impl Exhausted {
         bound.max_deliver.is_some() && (self.is_scan_due() || self.first().is_some())
     }
 
-    pub(super) const fn is_scan_due(&self) -> bool {
-        !self.is_scanned && !self.is_scan_paused
+    const fn is_scan_due(&self) -> bool {
+        self.unscanned.is_some() && !self.is_scan_paused
     }
 
-    pub(super) fn on_start(&mut self, state: &ConsumerState) {
-        self.at_start.get_or_insert(*state);
-    }
-
-    /// Prepares a scan, given the number of redelivered messages that the source holds.
-    pub(super) fn scan(&self, redelivered: usize) -> Scan {
-        let at_start = self.at_start.unwrap_or_default();
-        Scan {
-            unacknowledged: at_start.ack_floor + 1..=at_start.last_stream_seq,
-            known: (redelivered + self.sequences.len()) as u64,
+    /// Schedules a scan, because advisories are missed while there is no connection.
+    pub(super) fn on_connect(
+        &mut self,
+        state: &ConsumerState,
+        bound: &Bound,
+        is_at_most_once: bool,
+    ) {
+        let earlier = self.unscanned.unwrap_or(*state);
+        self.unscanned = bound.max_deliver.map(|_| ConsumerState {
+            ack_floor: earlier.ack_floor,
+            ..*state
+        });
+        self.resends_all = bound.max_deliver == Some(1) && !is_at_most_once;
+        if self.resends_all {
+            warn!(
+                stream = %bound.stream,
+                consumer = %bound.name,
+                "consumer has max_deliver = 1, so a kill or a lost connection can lose messages; \
+                 set max_deliver to -1"
+            );
         }
+    }
+
+    /// Prepares a scan, if one is due.
+    pub(super) fn scan(&self, pending: &PendingAcks) -> Option<Scan> {
+        let at_connect = self.unscanned.filter(|_| !self.is_scan_paused)?;
+        let redelivered = pending.held().filter(|message| message.delivered > 1);
+        Some(Scan {
+            at_connect,
+            resends_all: self.resends_all,
+            known: (redelivered.count() + self.sequences.len()) as u64,
+        })
     }
 
     pub(super) fn on_scan(&mut self, found: Result<Option<Vec<u64>>, ApiError>) {
         match found {
             Ok(Some(sequences)) => {
-                self.is_scanned = true;
+                self.unscanned = None;
                 self.sequences.extend(sequences);
             }
             Ok(None) | Err(_) => self.is_scan_paused = true,
@@ -119,8 +142,8 @@ pub(in crate::bridge) fn is_advisory(subject: &str) -> bool {
 
 /// A search for exhausted messages whose advisory was missed.
 pub(super) struct Scan {
-    /// The sequences between the consumer's ack floor and its position when this process started.
-    unacknowledged: RangeInclusive<u64>,
+    at_connect: ConsumerState,
+    resends_all: bool,
     /// The number of redelivered or exhausted messages that the source knows of.
     known: u64,
 }
@@ -143,12 +166,14 @@ impl Scan {
         let state = consumer_state(api, bound).await?;
         let missed = state.redelivered.saturating_sub(self.known);
         let is_work_queue = info["config"]["retention"] == "workqueue";
+        let start = self.at_connect;
+        let resends_all = self.resends_all && start.last_consumer_seq > 0;
         let range = match is_work_queue {
             // A pending message cannot be told from an exhausted one.
             true if state.ack_pending > 0 => return Ok(None),
             true => 1..=state.last_stream_seq,
-            false if missed == 0 => return Ok(Some(Vec::new())),
-            false => self.unacknowledged,
+            false if missed == 0 && !resends_all => return Ok(Some(Vec::new())),
+            false => start.ack_floor + 1..=start.last_stream_seq,
         };
         let mut found = Vec::new();
         let all = Some(">").filter(|_| filters.is_empty());
@@ -163,11 +188,22 @@ impl Scan {
                 next = message.revision + 1;
             }
         }
+        let mut lost = missed.saturating_sub(found.len() as u64);
+        // The ack floor of a consumer that starts within the stream is 0 at first. Only the newest
+        // of these messages were delivered then.
+        let deliveries = usize::try_from(start.last_consumer_seq).unwrap_or(usize::MAX);
+        if found.len() > deliveries && !is_work_queue {
+            if found.len() == MAX_SCANNED {
+                found.clear();
+                lost = start.last_consumer_seq;
+            }
+            found.sort_unstable_by_key(|seq| Reverse(*seq));
+            found.truncate(deliveries);
+        }
         if !found.is_empty() {
             let messages = found.len();
-            warn!(%stream, messages, "found messages that reached max_deliver while the route was disconnected");
+            warn!(%stream, messages, "resending messages that may have reached max_deliver");
         }
-        let lost = missed.saturating_sub(found.len() as u64);
         if lost > 0 && !is_work_queue {
             error!(
                 %stream,

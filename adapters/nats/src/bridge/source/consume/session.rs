@@ -113,7 +113,17 @@ impl<'a> Session<'a> {
             consumer.suspicion.settle();
         }
         let advisories = exhausted::subscribe(&line, &bound).await;
-        consumer.pending.reconnected();
+        // Before any acknowledgement, which can move the ack floor past exhausted messages.
+        let state = seat.attend(wire, consumer_state(&api, &bound)).await??;
+        consumer
+            .exhausted
+            .on_connect(&state, &bound, consumer.is_at_most_once);
+        consumer
+            .pending
+            .reconnected(state.last_stream_seq, &mut consumer.received);
+        if state.waiting_pulls == 0 {
+            consumer.inbox = None;
+        }
         consumer.source.set_state(ConnectionState::Connected);
         Ok(Self {
             may_take_over: consumer.origin.exclusive || consumer.is_shared == Some(false),
@@ -137,6 +147,10 @@ impl<'a> Session<'a> {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(self.seat.stop.cancelled());
         loop {
+            if std::mem::take(&mut self.consumer.was_reset) {
+                let why = "the stream was recreated or has lost messages";
+                return Err(End::new(Ended::Unfit, why));
+            }
             let now = Instant::now();
             self.send_acks(now).await?;
             self.follow_route(now);
@@ -218,6 +232,7 @@ impl<'a> Session<'a> {
         let mut pulling = match phase {
             Phase::Pulling(mut pulling) if is_releasing => {
                 pulling.reader.part(&self.line);
+                consumer.inbox = None;
                 return Ok(Phase::Unsubscribing(pulling.reader));
             }
             Phase::Pulling(pulling) => pulling,
@@ -286,16 +301,9 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Fetches the consumer's state, with the number of its pending messages that this source holds.
-    async fn state(&mut self) -> Result<(ConsumerState, u64), End> {
-        let state = self
-            .request(consumer_state(&self.api.clone(), &self.bound.clone()))
-            .await??;
-        // A server that was killed may have forgotten its last deliveries.
-        let pending = state.ack_floor.saturating_add(1)..=state.last_stream_seq;
-        let held = self.consumer.pending.held();
-        let held = held.filter(|message| pending.contains(&message.stream_seq));
-        Ok((state, held.count() as u64))
+    async fn state(&mut self) -> Result<ConsumerState, End> {
+        let (api, bound) = (self.api.clone(), self.bound.clone());
+        Ok(self.request(consumer_state(&api, &bound)).await??)
     }
 
     /// Awaits a request while handling the server's notices.
@@ -313,14 +321,19 @@ impl<'a> Session<'a> {
     }
 
     async fn start_pulling(&mut self) -> Result<Box<Pulling>, End> {
-        let reader = self.fetcher.subscribe(&self.line).await?;
-        let (state, held) = self.state().await?;
+        // The server may not know yet that the last connection is gone, and still serve its pull
+        // requests. Subscribing to the same inbox receives those messages too.
+        let inbox = self
+            .consumer
+            .inbox
+            .get_or_insert_with(|| self.line.new_inbox());
+        let reader = self.fetcher.subscribe(&self.line, inbox.clone()).await?;
+        let state = self.state().await?;
         let ack_wait = match state.redelivered {
             0 => self.bound.ack_wait,
             _ => self.bound.longest_wait,
         };
-        self.consumer.exhausted.on_start(&state);
-        let recovery = Recovery::start(&state, held, ack_wait, Instant::now());
+        let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
         let may_take_over = std::mem::take(&mut self.may_take_over);
         if recovery.is_some() && may_take_over && state.waiting_pulls == 0 {
             self.take_over(&state).await?;
@@ -370,8 +383,8 @@ impl<'a> Session<'a> {
         if let Some(recovery) = &mut pulling.recovery
             && recovery.check_at <= Instant::now()
         {
-            let (state, held) = self.state().await?;
-            if recovery.check(&state, held, Instant::now()) {
+            let state = self.state().await?;
+            if recovery.check(&state, &self.consumer.pending, Instant::now()) {
                 pulling.recovery = None;
                 self.consumer.source.set_state(ConnectionState::Connected);
             } else if recovery.is_slow() && !self.consumer.received.is_empty() {
@@ -390,15 +403,15 @@ impl<'a> Session<'a> {
             self.fetch_exhausted(limit.saturating_mul(2)).await?;
         }
         let now = Instant::now();
-        match &pulling.recovery {
-            Some(recovery) if limit > 0 => limit = recovery.limit(limit, now),
-            Some(_) => {}
-            None => self.consumer.offer_received(),
-        }
-        while let Some(ask) = pulling
-            .pull
-            .next_ask(self.consumer.pending.room(limit), now)
-        {
+        let room = match &mut pulling.recovery {
+            Some(recovery) if limit > 0 => recovery.pull(&self.consumer.pending, limit, now),
+            Some(_) => 0,
+            None => {
+                self.consumer.offer_received();
+                self.consumer.pending.room(limit)
+            }
+        };
+        while let Some(ask) = pulling.pull.next_ask(room, now) {
             let sent = self.fetcher.send(&self.line, ask).await;
             sent.map_err(|_gone| End::LOST)?;
         }
@@ -412,17 +425,14 @@ impl<'a> Session<'a> {
         }
         let (api, bound) = (self.api.clone(), self.bound.clone());
         let filters = self.consumer.origin.filters.clone();
-        if self.consumer.exhausted.is_scan_due() {
-            let held = self.consumer.pending.held();
-            let redelivered = held.filter(|message| message.delivered > 1).count();
-            let scan = self.consumer.exhausted.scan(redelivered);
+        if let Some(scan) = self.consumer.exhausted.scan(&self.consumer.pending) {
             let found = self.request(scan.run(&api, &bound, &filters)).await?;
             self.consumer.exhausted.on_scan(found);
         }
         while self.consumer.pending.room(limit) > 0
             && let Some(seq) = self.consumer.exhausted.first()
         {
-            if !self.consumer.pending.contains(seq) {
+            if !self.consumer.pending.contains(seq) && !self.consumer.pending.was_confirmed(seq) {
                 match self
                     .request(exhausted::fetch(&api, &bound, &filters, seq))
                     .await?
@@ -498,8 +508,8 @@ impl<'a> Session<'a> {
             if last.is_some_and(|last| address.consumer_seq > last.saturating_add(1)) {
                 self.consumer.is_shared = Some(true);
             }
-            if let Some(recovery) = recovery.as_mut().filter(|_| is_new) {
-                recovery.on_message(address.stream_seq, now);
+            if let Some(recovery) = recovery {
+                recovery.on_message(address.stream_seq, is_new);
             }
         }
         Ok(())
