@@ -76,11 +76,15 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
     for _ in 0..10 {
         answer(&mut broker, "fixed", SUCCESS);
     }
-    until(|| gateway.get("routes/out")["dead_letters"] == 0);
+    until(|| gateway.get("routes/out")["delivered"] == 10);
     let route = gateway.get("routes/out");
     assert_eq!(
-        [&route["delivered"], &route["in_flight"], &route["queued"]],
-        [10, 0, 0]
+        [
+            &route["dead_letters"],
+            &route["in_flight"],
+            &route["queued"]
+        ],
+        [0, 0, 0]
     );
 }
 
