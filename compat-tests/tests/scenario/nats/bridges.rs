@@ -174,6 +174,26 @@ async fn second_route_reads_what_the_first_wrote_to_a_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn second_route_reads_what_the_first_wrote_to_a_subject() {
+    let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let gateway = Gateway::run(&configuration(&[
+        broker("site", &site.url()),
+        broker("n", &server.url()),
+        broker("cloud", &cloud.url()),
+        route("in", "broker = 'site', filter = 'plant/#'", "broker = 'n'"),
+        route(
+            "up",
+            "broker = 'n', subject = 'plant.>'",
+            "broker = 'cloud'",
+        ),
+    ]))
+    .await;
+    site.reaches("plant/7", &cloud, "plant/7").await;
+    assert_no_losses(&gateway).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn second_route_reads_what_the_first_wrote_to_an_mqtt_broker() {
     let (edge, site) = (Mosquitto::start().await, Mosquitto::start().await);
     let cloud = Mosquitto::start().await;
