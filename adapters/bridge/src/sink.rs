@@ -147,6 +147,19 @@ impl Completer {
         self.ends.engine().lock().core.count_attempt(id);
     }
 
+    /// Moves deliveries that a stalled consumer holds out of the way of all other messages.
+    ///
+    /// They stay pending, but no longer count toward the route's limits, and later messages of
+    /// their keys may overtake them. The route spools them if it can, which acknowledges their
+    /// source. The sink must bound their number and size.
+    pub fn park(&self, ids: &[DeliveryId]) {
+        self.ends.engine().update(|shared, now| {
+            for &id in ids {
+                shared.core.park(id, now);
+            }
+        });
+    }
+
     /// Reports the state of the connection to the destination.
     pub fn set_state(&self, state: ConnectionState) {
         self.ends.set_state(End::Sink, state);

@@ -82,6 +82,9 @@ pub(crate) struct RouteCore {
     ready: Queue,
     keys: Keys,
     in_flight: usize,
+    /// The number and size of the messages in flight that the sink has parked.
+    parked: usize,
+    parked_bytes: usize,
     next_serial: u64,
     /// Messages in flight at the sinks of earlier configurations, and until when they may be.
     handover: Option<(usize, Instant)>,
@@ -209,6 +212,8 @@ struct Entry {
     source: Option<(SourceId, AckTag)>,
     /// Whether the source will redeliver the message, so that it must not be retried.
     recalled: bool,
+    /// See [`Completer::park`](crate::Completer::park).
+    parked: bool,
     /// Whether the destination has turned the message back before.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
@@ -292,6 +297,8 @@ impl RouteCore {
             ready: Queue::default(),
             keys: Keys::default(),
             in_flight: 0,
+            parked: 0,
+            parked_bytes: 0,
             next_serial: 0,
             handover: None,
             isolating: false,
@@ -513,6 +520,7 @@ impl RouteCore {
             row: Row::None,
             source,
             recalled: false,
+            parked: false,
             retried: false,
             may_have_arrived: false,
             attempts: 0,

@@ -64,6 +64,8 @@ struct Message {
     may_expire: bool,
     /// Whether the route has tried to dead-letter it. If that is interrupted, it may arrive late.
     is_given_up: bool,
+    /// Whether a stalled consumer has held it, so that later messages could overtake it.
+    was_parked: bool,
     is_dead: bool,
 }
 
@@ -121,6 +123,8 @@ pub(super) struct World {
     consumers: [Consumer; KEYS],
     was_absent: [bool; KEYS],
     wire: VecDeque<Delivery>,
+    /// Deliveries that a stalled consumer holds.
+    parked: Vec<Delivery>,
     newest_arrival: [Option<usize>; KEYS],
 
     rows: BTreeMap<u64, Arc<Envelope>>,
@@ -191,6 +195,7 @@ impl World {
             consumers: [Consumer::Present; KEYS],
             was_absent: [false; KEYS],
             wire: VecDeque::new(),
+            parked: Vec::new(),
             newest_arrival: [None; KEYS],
             rows: BTreeMap::new(),
             calls: Vec::new(),
@@ -212,7 +217,9 @@ impl World {
         match self.random.random_range(0..200) {
             0..24 => self.publish(),
             24..64 => self.run_source()?,
-            64..114 => self.run_sink(false)?,
+            64..111 => self.run_sink(false)?,
+            111..113 => self.park(),
+            113 => self.wake_stalled_consumer(),
             114..154 => self.run_store()?,
             154..174 => {
                 let step = Duration::from_millis(self.random.random_range(1..400));
@@ -265,6 +272,7 @@ impl World {
         self.log(format_args!("repair, with sleeper: {with_sleeper}"));
         (self.store_fails, self.letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
+        self.wake_stalled_consumer();
         // Without a spool, a route that has been stalled for long waits for its oldest messages.
         let can_pass = self.settings.can_spool || !self.core.is_suspended();
         if with_sleeper && can_pass && !self.settings.fixed_destination {
@@ -638,6 +646,7 @@ impl World {
 
     /// Ends the connection. The first message on it may have arrived.
     fn cut_wire(&mut self) -> VecDeque<Delivery> {
+        self.wake_stalled_consumer();
         let wire = std::mem::take(&mut self.wire);
         for delivery in &wire {
             self.messages[number(&delivery.envelope)].losses += 1;
@@ -652,6 +661,22 @@ impl World {
                 .expect("a message arrives properly before a cut");
         }
         wire
+    }
+
+    fn park(&mut self) {
+        if let Some(delivery) = self.wire.pop_front() {
+            let id = number(&delivery.envelope);
+            self.log(format_args!("park {id}"));
+            self.messages[id].was_parked = true;
+            self.core.park(delivery.id, self.now);
+            self.parked.push(delivery);
+        }
+    }
+
+    fn wake_stalled_consumer(&mut self) {
+        while let Some(delivery) = self.parked.pop() {
+            self.wire.push_front(delivery);
+        }
     }
 
     fn run_sink(&mut self, answer_all: bool) -> Result<(), Violation> {
@@ -716,8 +741,9 @@ impl World {
         if message.arrivals > message.excuses + 1 {
             return Err(Violation::Duplicate(id));
         }
-        if message.arrivals == 1 && !(message.is_dead || message.is_given_up || message.may_expire)
-        {
+        let may_be_late =
+            message.is_dead || message.is_given_up || message.may_expire || message.was_parked;
+        if message.arrivals == 1 && !may_be_late {
             let newest = &mut self.newest_arrival[message.key];
             if let Some(newer) = newest.replace(id).filter(|newest| *newest > id) {
                 return Err(Violation::OutOfOrder(id, newer));

@@ -363,12 +363,13 @@ impl RouteCore {
             .buffer_messages
             .saturating_add(settings.max_in_flight);
         let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
-        let used = self.entries.len() - self.spool.spilling.len();
+        let used = self.entries.len() - self.spool.spilling.len() - self.parked;
         limit.saturating_sub(used.max(self.open_requests))
     }
 
     pub(super) fn has_room(&self, size: usize) -> bool {
-        let bytes = (self.bytes - self.spool.spilling_bytes).max(self.request_bytes);
+        let bytes = self.bytes - self.spool.spilling_bytes - self.parked_bytes;
+        let bytes = bytes.max(self.request_bytes);
         self.room() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }
 

@@ -119,6 +119,22 @@ impl RouteCore {
         }
     }
 
+    /// Stops counting a delivery toward the limits of the route and of its key.
+    pub(crate) fn park(&mut self, id: DeliveryId, now: Instant) {
+        if !self.is_pending(id) || self.is_strict() || self.entries[id.index].parked {
+            return;
+        }
+        let entry = &mut self.entries[id.index];
+        entry.parked = true;
+        self.parked += 1;
+        self.parked_bytes += entry.size;
+        let key = entry.key;
+        if let Some(state) = self.keys.states.get_mut(&key) {
+            state.in_flight = state.in_flight.saturating_sub(1);
+            self.refresh_key(key, now);
+        }
+    }
+
     /// Handles the sink's outcome for a delivery.
     pub(crate) fn complete(
         &mut self,
@@ -214,7 +230,10 @@ impl RouteCore {
         };
         self.in_flight -= 1;
         self.isolating = false;
-        if let Some(state) = self.keys.states.get_mut(&entry.key) {
+        if std::mem::take(&mut entry.parked) {
+            self.parked -= 1;
+            self.parked_bytes -= entry.size;
+        } else if let Some(state) = self.keys.states.get_mut(&entry.key) {
             state.in_flight = state.in_flight.saturating_sub(1);
         }
         if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
@@ -574,6 +593,7 @@ impl RouteCore {
         self.ready = Queue::default();
         self.letters.clear();
         (self.in_flight, self.handover) = (0, None);
+        (self.parked, self.parked_bytes) = (0, 0);
         (self.isolating, self.halted) = (false, false);
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();

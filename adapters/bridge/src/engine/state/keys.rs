@@ -137,7 +137,7 @@ impl RouteCore {
             KeyState {
                 in_flight: in_flight
                     .take(total)
-                    .filter(|entry| entry.key == key)
+                    .filter(|entry| entry.key == key && !entry.parked)
                     .count(),
                 ..KeyState::default()
             }

@@ -314,7 +314,7 @@ impl RouteCore {
         if !is_idle || !is_wanted {
             return None;
         }
-        let used = self.bytes - spool.spilling_bytes;
+        let used = self.bytes - spool.spilling_bytes - self.parked_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
             .room()
@@ -533,7 +533,7 @@ impl RouteCore {
         let spills = self.settings.overflow == Overflow::Spill;
         let can_spool = self.settings.can_spool;
         let is_draining = self.phase == Phase::Draining;
-        let any_parked = can_spool && self.park_keys(now);
+        let any_parked = can_spool && (self.park_keys(now) || self.parked > 0);
         let any_parking = can_spool && self.sources.iter().any(|(_, s)| s.options.parking);
         if !self.spool.exists || !(spills || any_parked || any_parking || is_draining) {
             return;
@@ -552,7 +552,8 @@ impl RouteCore {
             let would_be_lost = is_draining && !entry.envelope.redeliverable;
             let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
             let is_wanted = spills && is_late
-                || can_spool && (parked || is_late && (would_be_lost || parking && blocks));
+                || can_spool && (parked || entry.parked)
+                || can_spool && is_late && (would_be_lost || parking && blocks);
             is_wanted && self.may_get_row(entry)
         };
         for index in self.select(needs_row) {
