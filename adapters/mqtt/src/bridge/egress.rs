@@ -4,7 +4,9 @@
 //! responsive subscriber delays it any more and its copies are in the session store;
 //! [`Copies::outcome`] gives the result. If a slow or stalled subscriber delays a message and there
 //! are other subscribers, the message is turned back as unavailable so that it does not occupy the
-//! route. That subscriber keeps its copy and gets no second one.
+//! route. That subscriber keeps its copy and gets no second one. A message that waits for a stalled
+//! member of a shared subscription is parked instead, because turning it back would block its topic
+//! for the other members.
 
 mod copies;
 
@@ -71,6 +73,9 @@ pub(crate) struct Egress {
     batch: Vec<Delivery>,
     /// Messages that wait for subscribers.
     awaited: VecDeque<Published>,
+    /// Messages that wait for a stalled member of a shared subscription, outside the route's limits.
+    /// The queues that hold their copies bound them.
+    parked: Vec<Published>,
     /// Delivered messages that wait for the session store.
     unsynced: VecDeque<(Token, DeliveryId, Outcome)>,
     completed: Vec<(DeliveryId, Outcome)>,
@@ -148,6 +153,7 @@ impl Egress {
             destination,
             batch: Vec::new(),
             awaited: VecDeque::new(),
+            parked: Vec::new(),
             unsynced: VecDeque::new(),
             completed: Vec::new(),
             overdue: FxHashMap::default(),
@@ -168,6 +174,7 @@ impl Egress {
             .await;
         let drained = poll_fn(|cx| {
             self.waker.register(cx.waker());
+            self.unpark();
             self.poll_in_flight(cx);
             match self.in_flight() {
                 0 => Poll::Ready(()),
@@ -181,7 +188,7 @@ impl Egress {
     }
 
     fn in_flight(&self) -> usize {
-        self.awaited.len() + self.unsynced.len() + self.requests.len()
+        self.awaited.len() + self.parked.len() + self.unsynced.len() + self.requests.len()
     }
 
     /// Returns `Ready` when the route has closed.
@@ -189,14 +196,18 @@ impl Egress {
         self.waker.register(cx.waker());
         let mut should_yield = false;
         for round in 0.. {
+            let should_retry = self.waker.take_retry();
+            if should_retry {
+                self.unpark();
+            }
             self.poll_in_flight(cx);
             self.poll_overdue(cx);
-            if should_yield || round == ROUNDS {
-                break;
-            }
-            if self.waker.take_retry() {
+            if should_retry {
                 self.report_consumers();
                 self.sink.retry_now();
+            }
+            if should_yield || round == ROUNDS {
+                break;
             }
             let version = self.destination.router.demand().version();
             let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH);
@@ -218,15 +229,25 @@ impl Egress {
         self.blocked_keys.clear();
         self.unroutable.clear();
         let version = self.destination.router.demand().version();
-        let (mut at, mut overdue) = (0, false);
+        let (mut at, mut overdue, mut parked) = (0, false, Vec::new());
         while let Some(published) = self.awaited.get(at) {
             let status = published.status();
-            if published.is_pending(status, || self.destination.router.len() > 1) {
+            let other_subscribers = || self.destination.router.len() > 1;
+            let is_pending = published.is_pending(status, other_subscribers);
+            if is_pending && (status.is_awaited() || !status.any_shared() || !other_subscribers()) {
                 overdue |= !status.is_awaited();
                 at += 1;
             } else if let Some(published) = self.awaited.remove(at) {
-                self.settle(published, status);
+                if is_pending {
+                    parked.push(published.delivery.id);
+                    self.parked.push(published);
+                } else {
+                    self.settle(published, status);
+                }
             }
+        }
+        if !parked.is_empty() {
+            self.sink.park(&parked);
         }
         if overdue || !self.blocked_keys.is_empty() {
             self.wait_for_demand(version);
@@ -248,6 +269,15 @@ impl Egress {
             self.completed.push(result);
         }
         self.sink.complete(self.completed.drain(..));
+    }
+
+    /// Moves the parked messages whose outcome is known to the front of those that are checked.
+    fn unpark(&mut self) {
+        let is_known = |parked: &mut Published| !parked.is_pending(parked.status(), || true);
+        let known: Vec<_> = self.parked.extract_if(.., is_known).collect();
+        for published in known.into_iter().rev() {
+            self.awaited.push_front(published);
+        }
     }
 
     /// Checks for overdue messages for as long as any message waits for a subscriber.

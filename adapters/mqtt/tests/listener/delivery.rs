@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use weida_bridge::engine::RouteSettings;
+use tokio::time::Instant;
+use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
 use weida_bridge::{AckAction, AckOn, Fabric, MemoryFabric, Outcome, SourceHandle};
-use weida_mqtt::codec::{Publish, QoS, ReasonCode};
+use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
 
 use crate::common::{Client, Options, World, config, egress, envelope, eventually, later};
@@ -16,6 +17,7 @@ const STALL: Duration = Duration::from_secs(6);
 /// A listener, and the source of a route to it.
 struct Route {
     world: World,
+    fabric: MemoryFabric,
     source: SourceHandle,
     acknowledged: usize,
 }
@@ -37,7 +39,8 @@ impl Route {
         fabric.add_route("out", settings);
         let source = fabric.source(&"out".into()).unwrap();
         Self {
-            world: World::start(config, fabric).await,
+            world: World::start(config, fabric.clone()).await,
+            fabric,
             source,
             acknowledged: 0,
         }
@@ -63,6 +66,13 @@ impl Route {
         }
         self.acknowledged += acks.len();
         self.acknowledged
+    }
+
+    /// Waits until the route has acknowledged `count` messages in all.
+    async fn expect_acknowledged(&mut self, count: usize) {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while self.acknowledged().await < count && Instant::now() < deadline {}
+        assert_eq!(self.acknowledged, count);
     }
 
     async fn subscriber(&self, options: Options, filter: &str, qos: QoS) -> Client {
@@ -389,6 +399,121 @@ async fn stalled_worker_does_not_hold_up_its_group() {
     consume(&mut idle, 1..10).await;
     busy.acknowledge(&job[0]).await;
     assert_eq!(route.acknowledged().await, 10);
+}
+
+#[tokio::test]
+async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
+    // The second backlog exceeds the group's queue.
+    for queue_messages in [1000, 100] {
+        let small = RouteSettings {
+            buffer_messages: 16,
+            can_spool: true,
+            ..settings()
+        };
+        let limit = |config: &mut Config| config.listeners[0].queue.messages = queue_messages;
+        let mut route = Route::with(small, limit).await;
+        let mut mute = route.clean("mute", "$share/g/jobs").await;
+        let mut awake = route.clean("awake", "cmd").await;
+        // More than the route has room for.
+        route.send("jobs", 0..250, 1).await;
+        let held = take(&mut mute, 0..64).await;
+        route.send("cmd", 250..251, 1).await;
+        mute.ping().await;
+        later(STALL).await;
+        consume(&mut awake, 250..251).await;
+
+        consume(&mut route.clean("new", "$share/g/jobs").await, 64..250).await;
+        for publish in &held {
+            mute.acknowledge(publish).await;
+        }
+        let delivered = || route.fabric.counters("out").delivered;
+        eventually("all are delivered", || delivered() == 251).await;
+        mute.silent_for(QUIET).await;
+    }
+}
+
+#[tokio::test]
+async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
+    let spools = RouteSettings {
+        can_spool: true,
+        ..settings()
+    };
+    let mut route = Route::with(spools, |_| {}).await;
+    let mut mute = route.clean("mute", "$share/g/jobs").await;
+    route.send("jobs", 0..10, 1).await;
+    take(&mut mute, 0..10).await;
+    let mut other = route.clean("other", "$share/g/jobs").await;
+    later(STALL).await;
+    // A source that acknowledges in order could send nothing more otherwise.
+    route.expect_acknowledged(10).await;
+    assert_eq!(route.fabric.counters("out").delivered, 0);
+
+    other.unsubscribe(&["$share/g/jobs"]).await;
+    drop(mute);
+    let in_flight = || route.fabric.counters("out").in_flight;
+    eventually("the route has them back", || in_flight() == 0).await;
+    consume(&mut route.clean("next", "$share/g/jobs").await, 0..10).await;
+}
+
+#[tokio::test]
+async fn stored_messages_outlast_an_absent_and_a_crashing_subscriber() {
+    let stores = RouteSettings {
+        overflow: Overflow::Spill,
+        store_first: true,
+        can_spool: true,
+        // The default for a publish/subscribe source.
+        on_unroutable: Unroutable::Filter,
+        ..settings()
+    };
+    let mut route = Route::with(stores, |_| {}).await;
+    route.send("cmd", 0..20, 1).await;
+    route.expect_acknowledged(20).await;
+    later(Duration::from_secs(60)).await;
+    take(&mut route.clean("crashes", "cmd").await, 0..1).await;
+    let sessions = &route.world.metrics.sessions;
+    eventually("its session ends", || sessions.get() == 0).await;
+    consume(&mut route.clean("returns", "cmd").await, 0..20).await;
+}
+
+#[tokio::test]
+async fn messages_that_the_subscriber_rejects_are_dead_lettered_and_hold_up_no_others() {
+    for filter in ["cmd", "$share/g/cmd"] {
+        let keeps_letters = RouteSettings {
+            dead_letter: DeadLetterTarget::Store,
+            ..settings()
+        };
+        let mut route = Route::with(keeps_letters, |_| {}).await;
+        let mut worker = route.clean("worker", filter).await;
+        route.send("cmd", 0..200, 1).await;
+        for number in 0..200 {
+            let publish = take(&mut worker, number..number + 1).await.remove(0);
+            let reason = match number % 10 {
+                0 => ReasonCode::NotAuthorized,
+                _ => ReasonCode::Success,
+            };
+            let ack = Ack::new(publish.packet_id.unwrap(), reason);
+            worker.send(&Packet::PubAck(ack)).await;
+        }
+        let counters = || route.fabric.counters("out");
+        let ended = || (counters().delivered, counters().dead_lettered.total());
+        eventually("all have ended", || ended() == (180, 20)).await;
+    }
+}
+
+#[tokio::test]
+async fn long_topic_and_many_headers_reach_the_subscriber() {
+    let mut route = Route::start(1000).await;
+    let mut reader = route.clean("reader", "#").await;
+    let topic = "x".repeat(60_000);
+    let mut message = envelope(&topic, b"");
+    for number in 0..500 {
+        message.meta.push("n", number.to_string()).unwrap();
+    }
+    route.source.push(None, message);
+    route.acknowledged().await;
+    let publish = reader.message().await;
+    let headers = publish.properties.message.user_properties.iter().count();
+    assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
 }
 
 #[tokio::test]
