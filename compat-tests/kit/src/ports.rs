@@ -1,6 +1,6 @@
 //! Ports that stay free while nothing is bound to them.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
@@ -47,8 +47,9 @@ pub fn free_address() -> SocketAddr {
 fn reserve() -> Option<(u16, UdpSocket)> {
     let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
     let port = reservation.local_addr().ok()?.port().checked_sub(OFFSET)?;
+    // Not a listener: a child that another test is starting would keep it open until it calls exec.
     let is_free = PORTS.contains(&port)
-        && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        && TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err()
         && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     is_free.then_some((port, reservation))
 }
@@ -65,7 +66,7 @@ mod tests {
         }
         let address = free_address();
         assert!(PORTS.contains(&address.port()));
-        TcpListener::bind(address).unwrap();
+        std::net::TcpListener::bind(address).unwrap();
         UdpSocket::bind(address).unwrap();
         UdpSocket::bind((address.ip(), address.port() + OFFSET)).unwrap_err();
     }
