@@ -73,8 +73,8 @@ pub(crate) struct Egress {
     batch: Vec<Delivery>,
     /// Messages that wait for subscribers.
     awaited: VecDeque<Published>,
-    /// Messages that wait for a stalled member of a shared subscription, outside the route's limits.
-    /// The queues that hold their copies bound them.
+    /// Messages that wait for a stalled member of a shared subscription, outside the route's
+    /// limits. The queues that hold their copies bound them.
     parked: Vec<Published>,
     /// Delivered messages that wait for the session store.
     unsynced: VecDeque<(Token, DeliveryId, Outcome)>,

@@ -403,14 +403,21 @@ async fn stalled_worker_does_not_hold_up_its_group() {
 
 #[tokio::test]
 async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
-    // The second backlog exceeds the group's queue.
-    for queue_messages in [1000, 100] {
+    for (messages, full) in [
+        (1000, QueueFull::DropNewest),
+        // The backlog exceeds the group's queue.
+        (100, QueueFull::DropNewest),
+        (100, QueueFull::DropOldest),
+    ] {
         let small = RouteSettings {
             buffer_messages: 16,
             can_spool: true,
             ..settings()
         };
-        let limit = |config: &mut Config| config.listeners[0].queue.messages = queue_messages;
+        let limit = |config: &mut Config| {
+            let queue = &mut config.listeners[0].queue;
+            (queue.messages, queue.full) = (messages, full);
+        };
         let mut route = Route::with(small, limit).await;
         let mut mute = route.clean("mute", "$share/g/jobs").await;
         let mut awake = route.clean("awake", "cmd").await;

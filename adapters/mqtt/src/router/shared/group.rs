@@ -176,11 +176,6 @@ impl ShareGroup {
     ) -> (Handed, Token) {
         let recipient = Recipient::SharedGroup;
         let qos0 = message.publish().qos == QoS::AtMostOnce;
-        if !qos0 && state.line.rejects(message.cost()) {
-            tracker.record(Placement::Full);
-            state.route_waits = true;
-            return (Handed::Dropped, Token::KEPT);
-        }
         // The line outlives connections if any member does.
         let mut members = state.members.iter();
         let placement = match qos0 {
@@ -188,6 +183,13 @@ impl ShareGroup {
             false if tracker.confirm => Placement::Confirming,
             false | true => Placement::Sent,
         };
+        // An evicted copy that the route still waits for would become a dead letter.
+        let may_evict = !(placement == Placement::Confirming && tracker.backpressure);
+        if !qos0 && state.line.rejects(message.cost(), may_evict) {
+            tracker.record(Placement::Full);
+            state.route_waits = true;
+            return (Handed::Dropped, Token::KEPT);
+        }
         let mut ticket = match placement {
             Placement::Confirming => Some(tracker.confirmation(recipient, false)),
             _ if !qos0 && tracker.backpressure && state.line.is_tight() => Some(tracker.delay()),

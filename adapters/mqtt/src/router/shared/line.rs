@@ -129,8 +129,8 @@ impl Line {
     }
 
     /// Returns whether the line is full and would drop a new copy rather than an old one.
-    pub(super) fn rejects(&self, bytes: usize) -> bool {
-        !self.fits(bytes) && !self.drops_oldest()
+    pub(super) fn rejects(&self, bytes: usize, may_evict: bool) -> bool {
+        !(self.fits(bytes) || (may_evict && self.drops_oldest()))
     }
 
     /// Returns whether the line is more than half full.
