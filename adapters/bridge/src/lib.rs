@@ -98,7 +98,7 @@ pub use route::{
 pub use scope::{Finished, Scope};
 pub use session::SessionKey;
 pub use sink::{Completer, Delivery, DeliveryId, SinkHandle};
-pub use source::{Ack, AckAction, AckTag, SourceHandle};
+pub use source::{Ack, AckAction, AckTag, REMOVED_FILTER, SourceHandle};
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
 pub use topic::Topic;
 

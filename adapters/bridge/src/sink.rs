@@ -152,6 +152,8 @@ impl Completer {
     /// They stay pending, but no longer count toward the route's limits, and later messages of
     /// their keys may overtake them. The route spools them if it can, which acknowledges their
     /// source. The sink must bound their number and size.
+    ///
+    /// A reload, and a suspected poison message, still wait for their outcomes.
     pub fn park(&self, ids: &[DeliveryId]) {
         self.ends.engine().update(|shared, now| {
             for &id in ids {

@@ -17,6 +17,10 @@ use crate::outcome::{DropCause, Outcome, Reason};
 /// A number that a source chooses to identify a message until it is acknowledged.
 pub type AckTag = u64;
 
+/// The end of the reason for rejecting a message that a broker queued for a removed route. A replay
+/// sends such a dead letter through every route that reads its topic.
+pub const REMOVED_FILTER: &str = "was queued for a filter that no route has any more";
+
 /// The result for one tagged message.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ack {

@@ -21,7 +21,7 @@ use weida_bridge::engine::{self, Ends, RateLimiter, RouteFilter, RouteStore, Spa
 use weida_bridge::metrics::RouteState;
 use weida_bridge::pressure::Level;
 use weida_bridge::{
-    ConnectionState, DropCause, Engine, Envelope, GatewayId, Outcome, Reason, RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, RouteId,
 };
 
 use self::replay::Replay;
@@ -251,45 +251,45 @@ impl RouteHandle {
     /// payload was not kept.
     ///
     /// A route also keeps what its MQTT broker had queued for a filter that no route has any more.
-    /// Such a letter goes through whichever of `all` routes now reads its topic, or is skipped.
+    /// Such a letter goes through each of `all` routes that now reads its topic, or is skipped.
     pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
         let Some(letters) = self.letters() else {
             return 0;
         };
         let may_be_foreign = matches!(self.config.from, End::Foreign(ForeignEnd::Broker(_)));
-        let mut by_reader = BTreeMap::<Option<usize>, Vec<u64>>::new();
+        let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
         for number in numbers {
             if !letters.can_replay(number) {
                 continue;
             }
-            let mut reader = None;
+            let mut readers = Vec::new();
             if may_be_foreign {
                 let Ok(Some(letter)) = letters.get(number).await else {
                     continue;
                 };
-                if letter.cause == DropCause::BadName.as_str() && !self.reads(&letter.topic) {
-                    let is_neighbour = |other: &Self| {
-                        other
-                            .config
-                            .source_location
-                            .is(&self.config.source_location)
-                            && !other.config.route.is_request
-                    };
-                    let reads =
-                        |other: &Arc<Self>| is_neighbour(other) && other.reads(&letter.topic);
-                    let Some(index) = all.iter().position(reads) else {
+                if letter.error.ends_with(REMOVED_FILTER) {
+                    let source = &self.config.source_location;
+                    readers.extend((0..all.len()).filter(|&index| {
+                        let route = &all[index];
+                        route.config.source_location.is(source)
+                            && !route.config.route.is_request
+                            && route.reads(&letter.topic)
+                    }));
+                    if readers.is_empty() {
                         continue;
-                    };
-                    reader = Some(index);
+                    }
                 }
             }
-            by_reader.entry(reader).or_default().push(number);
+            by_readers.entry(readers).or_default().push(number);
         }
-        let start = |(reader, numbers): (Option<usize>, Vec<u64>)| {
-            let through = reader.map(|index| all[index].ends.clone());
-            self.start_replay(numbers.len(), Replay::DeadLetters(numbers, through))
+        let start = |(readers, numbers): (Vec<usize>, Vec<u64>)| {
+            let through = readers.iter().map(|&index| all[index].ends.clone());
+            self.start_replay(
+                numbers.len(),
+                Replay::DeadLetters(numbers, through.collect()),
+            )
         };
-        by_reader.into_iter().map(start).sum()
+        by_readers.into_iter().map(start).sum()
     }
 
     fn reads(&self, topic: &str) -> bool {

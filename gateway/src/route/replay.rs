@@ -1,6 +1,6 @@
 //! Sends dead letters and delivered messages through a route again.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 
 use tokio::time::Instant;
 use weida_bridge::engine::Ends;
@@ -14,23 +14,29 @@ const WINDOW: usize = 64;
 /// The stored messages to send again, by number.
 #[derive(Debug)]
 pub(super) enum Replay {
-    /// With another route's ends, they enter that route as new messages.
-    DeadLetters(Vec<u64>, Option<Ends>),
+    /// If any routes are listed, the messages enter each of those instead.
+    DeadLetters(Vec<u64>, Vec<Ends>),
     History(Vec<u64>),
 }
 
 impl Replay {
     /// Sends the messages in order, and returns when the route has finished with them.
     ///
-    /// A dead letter is removed once it is delivered or has become a new dead letter.
+    /// A dead letter is removed once every route has delivered it or made a new dead letter of it.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &Ends) {
-        let source = match &self {
-            Self::DeadLetters(_, Some(other)) => other.source(),
-            Self::DeadLetters(_, None) | Self::History(_) => ends.replay_source(),
+        let sources = match &self {
+            Self::DeadLetters(_, routes) if !routes.is_empty() => {
+                let source = |route: &Ends| match route.engine().id() == ends.engine().id() {
+                    true => route.replay_source(),
+                    false => route.source(),
+                };
+                routes.iter().map(source).collect()
+            }
+            Self::DeadLetters(..) | Self::History(_) => vec![ends.replay_source()],
         };
         let mut window = Window {
             letters: storage.letters(),
-            source,
+            sources,
             taken: HashMap::new(),
         };
         let (Self::DeadLetters(numbers, _) | Self::History(numbers)) = &self;
@@ -48,7 +54,9 @@ impl Replay {
             };
             envelope.received_at = Instant::now();
             envelope.expires_at = None;
-            window.source.push(Some(number), envelope);
+            for source in &mut window.sources {
+                source.push(Some(number), envelope.clone());
+            }
             window.wait_for(WINDOW - 1).await;
         }
         window.wait_for(0).await;
@@ -57,32 +65,53 @@ impl Replay {
 
 struct Window<'a> {
     letters: &'a Letters,
-    source: SourceHandle,
-    /// The dead letters that are in the route. Their rows stay until they have an outcome.
-    taken: HashMap<u64, Usage>,
+    sources: Vec<SourceHandle>,
+    /// The dead letters that are in a route. Their rows stay until they have all their outcomes.
+    taken: HashMap<u64, TakenLetter>,
+}
+
+struct TakenLetter {
+    usage: Usage,
+    /// The number of routes that have not finished with it.
+    pending: usize,
+    /// Whether a route has neither delivered it nor stored it again.
+    has_failed: bool,
 }
 
 impl Window<'_> {
     async fn take_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
         let envelope = storage.letter(number).await?;
-        self.taken.insert(number, self.letters.free(number)?);
+        let letter = TakenLetter {
+            usage: self.letters.free(number)?,
+            pending: self.sources.len(),
+            has_failed: false,
+        };
+        self.taken.insert(number, letter);
         Some(envelope)
     }
 
     async fn wait_for(&mut self, outstanding: usize) {
         let mut acks = Vec::new();
-        while self.source.outstanding() > outstanding {
-            self.source.acks(&mut acks).await;
+        let is_behind = |source: &&mut SourceHandle| source.outstanding() > outstanding;
+        while let Some(source) = self.sources.iter_mut().find(is_behind) {
+            source.acks(&mut acks).await;
             let mut done = Vec::new();
             for ack in acks.drain(..) {
-                let Some(usage) = self.taken.remove(&ack.tag) else {
+                let Entry::Occupied(mut entry) = self.taken.entry(ack.tag) else {
                     continue;
                 };
+                let letter = entry.get_mut();
                 let is_new_letter = matches!(ack.outcome, Outcome::DeadLettered(_));
-                if ack.outcome.reached().is_some() || is_new_letter {
-                    done.push(ack.tag);
+                letter.has_failed |= ack.outcome.reached().is_none() && !is_new_letter;
+                letter.pending -= 1;
+                if letter.pending > 0 {
+                    continue;
+                }
+                let letter = entry.remove();
+                if letter.has_failed {
+                    self.letters.restore(ack.tag, letter.usage);
                 } else {
-                    self.letters.restore(ack.tag, usage);
+                    done.push(ack.tag);
                 }
             }
             self.letters.remove_rows(done).await;

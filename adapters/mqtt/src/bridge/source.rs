@@ -17,7 +17,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
     Ack, AckAction, AckTag, Claim, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
+    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
 };
 
 use super::asking::{NEEDS_MQTT_5, Requester, Requests};
@@ -242,10 +242,7 @@ impl Source {
             let cause = DropCause::MetaTooLarge;
             self.handle.reject(tag, envelope, cause, error.to_string());
         } else if is_orphan {
-            let reason = format!(
-                "the broker queued topic {:?} for a filter that no route has any more",
-                Claim(publish.topic.as_str()),
-            );
+            let reason = format!("topic {:?} {REMOVED_FILTER}", Claim(publish.topic.as_str()));
             self.handle
                 .reject(tag, envelope, DropCause::BadName, reason);
         } else {
