@@ -75,7 +75,8 @@ impl Connector {
         let sources: Vec<&QueueSource> = sources.collect();
         let sinks = config.sinks.iter().filter(|it| it.broker == broker.name);
         let sinks: Vec<_> = sinks.collect();
-        let writes = !sinks.is_empty() || sources.iter().any(|it| it.route.is_request);
+        let writers = sinks.len() + sources.iter().filter(|it| it.route.is_request).count();
+        let writes = writers > 0;
         // Without a route there is one connection all the same, so that the state of the broker is known.
         let reads = !sources.is_empty() || !writes;
         let metrics = BrokerMetrics::new(usize::from(reads) + usize::from(writes), Instant::now());
@@ -115,7 +116,21 @@ impl Connector {
         }
         for sink in sinks {
             let state = writing.clone();
-            match Sink::new(sink.clone(), &**fabric, &metrics, state, &broker.user_name) {
+            let own_link = (writers > 1).then(|| Link {
+                broker: Arc::clone(&shared),
+                metrics: Arc::clone(&metrics),
+                state: watch::Sender::new(LinkState::START),
+                number: metrics.add_link(Instant::now()),
+                purpose: "writes for one route",
+            });
+            match Sink::new(
+                sink.clone(),
+                &**fabric,
+                &metrics,
+                state,
+                own_link,
+                &broker.user_name,
+            ) {
                 Ok(sink) => self.sinks.push(sink),
                 Err(error) => unknown(sink.route.id.as_str(), error),
             }
@@ -152,7 +167,7 @@ impl Connector {
         for link in links {
             let span = error_span!("broker", broker = %link.broker.name, purpose = link.purpose);
             let stop = connections.token().clone();
-            connections.spawn(link.run(stop).instrument(span));
+            connections.spawn(async move { link.run(stop).await }.instrument(span));
         }
         let mut routes = Scope::new(&stop, drain + goodbye);
         for source in sources {

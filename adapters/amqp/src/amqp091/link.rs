@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{Instrument, debug, error_span, info, warn};
 use weida_bridge::{Backoff, ConnectionState, Reconnect};
 
 use super::config::Broker;
@@ -55,7 +55,7 @@ impl LinkState {
 }
 
 /// The connections of one purpose to one broker.
-pub(super) struct Link {
+pub(crate) struct Link {
     pub(super) broker: Arc<Broker>,
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) state: watch::Sender<LinkState>,
@@ -76,8 +76,28 @@ pub(crate) struct Over {
 }
 
 impl Link {
+    /// Returns the state of the connections that [`run_during`](Self::run_during) opens.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LinkState> {
+        self.state.send_replace(LinkState::START);
+        self.state.subscribe()
+    }
+
+    /// Keeps the broker connected until `work` ends. Afterwards the link no longer affects the
+    /// broker's status.
+    pub(crate) async fn run_during<T>(&self, work: impl Future<Output = T>) -> T {
+        let stop = CancellationToken::new();
+        let work = async {
+            let _stop = stop.clone().drop_guard();
+            work.await
+        };
+        let span = error_span!("broker", broker = %self.broker.name, purpose = self.purpose);
+        let ((), output) = tokio::join!(self.run(stop.clone()).instrument(span), work);
+        self.set_state(BrokerState::Running, None);
+        output
+    }
+
     /// Keeps the broker connected until `stop`.
-    pub(super) async fn run(self, stop: CancellationToken) {
+    pub(super) async fn run(&self, stop: CancellationToken) {
         let reconnect = self.broker.reconnect;
         let mut backoff = Backoff::from(reconnect);
         let mut at = 0_usize;

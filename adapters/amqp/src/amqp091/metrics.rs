@@ -129,7 +129,9 @@ impl BrokerMetrics {
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
         let links = lock(&self.links);
-        let worst = links.iter().max_by_key(|status| status.state.index());
+        let worst = links
+            .iter()
+            .max_by_key(|status| (status.state.index(), status.since));
         worst.expect("one link at least").clone()
     }
 
@@ -153,6 +155,17 @@ impl BrokerMetrics {
             .since
             .map(|since| now.saturating_duration_since(since));
         blocked.before + lasting.unwrap_or_default()
+    }
+
+    /// Adds a link that connects only on demand, and returns its number.
+    pub(crate) fn add_link(&self, now: Instant) -> usize {
+        let mut links = lock(&self.links);
+        links.push(BrokerStatus {
+            state: BrokerState::Running,
+            reason: None,
+            since: now,
+        });
+        links.len() - 1
     }
 
     pub(crate) fn set_status(&self, link: usize, status: BrokerStatus) {

@@ -44,7 +44,7 @@ pub(crate) use io::{
 };
 #[cfg(feature = "amqp10")]
 pub(crate) use io::{OpenError, Stream, dial};
-pub(crate) use link::LinkState;
+pub(crate) use link::{Link, LinkState};
 #[cfg(feature = "amqp10")]
 pub(crate) use link::{Over, not_opened};
 #[cfg(feature = "amqp10")]

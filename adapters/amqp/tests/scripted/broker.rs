@@ -1,5 +1,7 @@
 //! A broker that opens and closes by itself, sends no heartbeats, and otherwise does what the test says.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -37,11 +39,16 @@ pub(crate) const ACK: Method = (60, 80);
 pub(crate) const NACK: Method = (60, 120);
 pub(crate) const SELECT: Method = (85, 10);
 
-/// Hands over each connection on which a route begins to read or write.
-pub(crate) async fn serve(listener: TcpListener, ready: mpsc::Sender<Peer>) {
+/// Hands over each connection on which a route begins to read or write. Refuses new
+/// connections while `is_full` is set.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    ready: mpsc::Sender<Peer>,
+    is_full: Arc<AtomicBool>,
+) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        let ready = ready.clone();
+        let (ready, is_full) = (ready.clone(), is_full.load(Ordering::SeqCst));
         connections.spawn(async move {
             stream.set_nodelay(true).ok()?;
             let mut peer = Peer {
@@ -53,6 +60,18 @@ pub(crate) async fn serve(listener: TcpListener, ready: mpsc::Sender<Peer>) {
             peer.stream.read_u64().await.ok()?;
             peer.say(START, b"\0\x09\0\0\0\0\0\0\0\x05PLAIN\0\0\0\x05en_US")
                 .await;
+            if is_full {
+                peer.until(&[TUNE_OK]).await?;
+                peer.stream.peek(&mut [0]).await.ok()?;
+                peer.close_with(CLOSE, 530, "connection limit is reached")
+                    .await;
+                return peer
+                    .stream
+                    .read_to_end(&mut Vec::new())
+                    .await
+                    .ok()
+                    .map(drop);
+            }
             peer.until(&[CONSUME, SELECT]).await?;
             ready.send(peer).await.ok()
         });
@@ -134,7 +153,8 @@ impl Peer {
                 }
                 DECLARE => self.say(ok, b"\x09amq.gen-1\0\0\0\0\0\0\0\0").await,
                 CONSUME | CANCEL => self.say(ok, b"\x01c").await,
-                SELECT | CLOSE | CHANNEL_CLOSE => self.say(ok, &[]).await,
+                SELECT => self.write(METHOD, channel, &[0, ok.0, 0, ok.1]).await,
+                CLOSE | CHANNEL_CLOSE => self.say(ok, &[]).await,
                 _ => {}
             }
         }

@@ -1,9 +1,13 @@
 //! The exchange sink on a real route.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_bridge::{AckAction, DropCause, Envelope, SourceHandle};
+use weida_amqp::amqp091::BrokerState;
+use weida_bridge::{AckAction, DropCause, Envelope, MemoryFabric, SourceHandle};
 use weida_testkit::eventually;
 
 use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};
@@ -282,6 +286,68 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
     let poison = ("0".to_owned(), DropCause::AttemptsExhausted);
     assert_eq!(dead_letters(&world), [poison]);
     world.end(peer).await;
+}
+
+/// Ends the connection over `poison` once `slow` is in flight on any connection, and confirms
+/// `slow` only after a message has been dead-lettered.
+async fn serve_poison(mut peer: Peer, slow_in_flight: Arc<AtomicBool>, fabric: MemoryFabric) {
+    let (mut has_poison, mut has_slow) = (false, false);
+    while !(has_poison && slow_in_flight.load(Ordering::SeqCst)) {
+        if !peer.is_idle().await {
+            let is_poison = peer.message().await.body == "poison";
+            has_poison |= is_poison;
+            has_slow |= !is_poison;
+            slow_in_flight.fetch_or(has_slow, Ordering::SeqCst);
+        } else if has_slow && fabric.counters("r").dead_lettered.total() > 0 {
+            peer.confirm(1).await;
+            peer.until(&[]).await;
+            return;
+        }
+    }
+    slow_in_flight.fetch_and(!has_slow, Ordering::SeqCst);
+}
+
+#[tokio::test]
+async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
+    let (mut world, [mut source, mut other]) = World::with_two_sinks().await;
+    push_all(&mut source, [message("a", "poison")]);
+    push_all(&mut other, [message("b", "slow")]);
+    let (slow_in_flight, mut peers) = (Arc::default(), JoinSet::new());
+    let broker = async {
+        loop {
+            let (peer, fabric) = (world.peer().await, world.fabric.clone());
+            peers.spawn(serve_poison(peer, Arc::clone(&slow_in_flight), fabric));
+        }
+    };
+    tokio::select! {
+        () = broker => {}
+        () = expect_acknowledged(&mut other) => {}
+    }
+    assert_eq!(world.fabric.counters("other").delivered, 1);
+    let poison = ("poison".to_owned(), DropCause::AttemptsExhausted);
+    assert_eq!(dead_letters(&world), [poison]);
+}
+
+#[tokio::test]
+async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() {
+    let (mut world, [mut source, _other]) = World::with_two_sinks().await;
+    push_all(&mut source, numbers(1));
+    expect_bodies(&mut world.peer().await, &["0"]).await;
+    expect_bodies(&mut world.peer().await, &["0"]).await;
+    // The two connections open in any order. The route's own is the one that gets the message.
+    let (mut shared, mut own) = (world.peer().await, world.peer().await);
+    let find_own = async {
+        while own.is_idle().await {
+            std::mem::swap(&mut shared, &mut own);
+        }
+    };
+    timeout(PATIENCE, find_own).await.unwrap();
+    expect_bodies(&mut own, &["0"]).await;
+    world.is_full.store(true, Ordering::SeqCst);
+    drop(own);
+    assert_eq!(serve(&mut shared, &mut source, |_| None).await.0, ["0"]);
+    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    world.end(shared).await;
 }
 
 /// A proxy or an operator may close a blocked connection.

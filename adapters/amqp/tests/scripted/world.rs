@@ -1,6 +1,7 @@
 //! One route called `r` between a scripted broker and a fabric in memory.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -31,6 +32,8 @@ pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) stop: CancellationToken,
+    /// Makes the broker refuse new connections.
+    pub(crate) is_full: Arc<AtomicBool>,
     peers: mpsc::Receiver<Peer>,
     tasks: JoinSet<()>,
 }
@@ -76,13 +79,17 @@ fn sink_config() -> ConnectorConfig {
 /// Returns a fabric with a route that retries and stores dead letters.
 fn real_route() -> MemoryFabric {
     let fabric = MemoryFabric::new();
+    add_real_route(&fabric, "r");
+    fabric
+}
+
+fn add_real_route(fabric: &MemoryFabric, name: &str) {
     let settings = RouteSettings {
         dead_letter: DeadLetterTarget::Store,
         backoff: (Duration::from_millis(50), Duration::from_millis(100)),
         ..RouteSettings::default()
     };
-    fabric.add_route("r", settings);
-    fabric
+    fabric.add_route(name, settings);
 }
 
 impl World {
@@ -116,6 +123,17 @@ impl World {
         let fabric = real_route();
         let source = fabric.source(&"r".into()).unwrap();
         (Self::start(fabric, sink_config(), change).await, source)
+    }
+
+    /// Like [`with_sink`](Self::with_sink), with a second route, `other`, to the same exchange.
+    pub(crate) async fn with_two_sinks() -> (Self, [SourceHandle; 2]) {
+        let (fabric, mut config) = (real_route(), sink_config());
+        add_real_route(&fabric, "other");
+        let mut other = config.sinks[0].clone();
+        other.route.id = RouteId::new("other");
+        config.sinks.push(other);
+        let sources = ["r", "other"].map(|name| fabric.source(&name.into()).unwrap());
+        (Self::start(fabric, config, |_| {}).await, sources)
     }
 
     /// Waits until the route's status gives a reason that contains `text`.
@@ -175,12 +193,14 @@ impl World {
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (ready, peers) = mpsc::channel(1);
         let token = stop.clone();
-        tasks.spawn(serve(listener, ready));
+        let is_full = Arc::default();
+        tasks.spawn(serve(listener, ready, Arc::clone(&is_full)));
         tasks.spawn(async move { connector.run(token).await.unwrap() });
         Self {
             fabric,
             metrics,
             stop,
+            is_full,
             peers,
             tasks,
         }

@@ -2,12 +2,17 @@
 //!
 //! Publishes are pipelined on one channel and completed by the broker's confirms. The sink does not
 //! time out a confirm: a broker that still sends heartbeats also still has the message.
+//!
+//! The sinks of a broker share a connection. A sink that loses it twice with the same message in
+//! flight moves to a connection of its own. Otherwise a poison message would keep ending the
+//! connection under the messages of other routes, which would then be dead-lettered too.
 
 mod closure;
 mod message;
 mod pacing;
 mod session;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +25,7 @@ use self::pacing::Pacing;
 use self::session::{End, Session};
 use super::requests::Replies;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::{BrokerMetrics, Channel, Connection, ExchangeSink, Fault, LinkState};
+use crate::amqp091::{BrokerMetrics, Channel, Connection, ExchangeSink, Fault, Link, LinkState};
 
 /// The sink of one route.
 pub(crate) struct Sink {
@@ -28,6 +33,10 @@ pub(crate) struct Sink {
     handle: SinkHandle,
     metrics: Arc<BrokerMetrics>,
     connection: SharedConnection,
+    /// The link to move to. `None` if no other route publishes on `connection`.
+    own_link: Option<Link>,
+    /// Whether a connection has ended with a resent message in flight.
+    has_suspect: bool,
     /// The login to put in `user-id`, if configured.
     user_id: Option<Box<str>>,
     /// Whether a confirmed persistent message is on stable storage.
@@ -44,12 +53,15 @@ impl Sink {
         fabric: &dyn Fabric,
         metrics: &Arc<BrokerMetrics>,
         link: watch::Receiver<LinkState>,
+        own_link: Option<Link>,
         user_name: &str,
     ) -> Result<Self, FabricError> {
         Ok(Self {
             handle: fabric.sink(&config.route.id)?,
             metrics: Arc::clone(metrics),
             connection: SharedConnection::new(link),
+            own_link,
+            has_suspect: false,
             user_id: config.set_user_id.then(|| user_name.into()),
             stores: stores(&config),
             pacing: Pacing::default(),
@@ -60,33 +72,80 @@ impl Sink {
 
     /// Publishes until `stop`. Unconfirmed messages then have `drain` to be confirmed.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
-        while let Some(connection) = self
-            .connection
-            .next(&stop, |state| self.handle.set_state(state))
-            .await
+        let own_link = self.own_link.take();
+        while let Some(connection) = self.next_connection(&stop).await
+            && self.publish(connection, &stop, drain).await.is_continue()
         {
-            let Some(opened) = stop.run_until_cancelled(self.open(&connection)).await else {
+            if let Some(link) = own_link.as_ref().filter(|_| self.has_suspect)
+                && self.publish_alone(link, &stop, drain).await.is_break()
+            {
                 return;
-            };
-            drop(connection);
-            let end = match opened {
-                Ok((channel, replies)) => {
-                    let session = Session::new(&mut self, &channel, replies);
-                    let end = session.run(&stop, drain).await;
-                    channel.close().await;
-                    end
-                }
-                Err(fault) => {
-                    self.report_failure(&fault);
-                    End::Failed
-                }
-            };
-            match end {
-                End::Stopped => return,
-                End::MessageRefused => {}
-                End::Failed => self.connection.back_off(&stop).await,
             }
         }
+    }
+
+    /// Publishes on connections of `link`. Returns `Continue` if the broker refuses one, as it does
+    /// at its connection limit. The sink is then back on the shared connection.
+    async fn publish_alone(
+        &mut self,
+        link: &Link,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        info!(route = %self.config.route.id, "opening a connection for this route alone");
+        let mut state = link.subscribe();
+        let shared = std::mem::replace(&mut self.connection, SharedConnection::new(state.clone()));
+        let is_refused = |link: &LinkState| matches!(link.state, ConnectionState::Failed(_));
+        let publish = async {
+            loop {
+                let connection = tokio::select! {
+                    connection = self.next_connection(stop) => connection,
+                    _ = state.wait_for(is_refused) => return ControlFlow::Continue(()),
+                };
+                match connection {
+                    Some(connection) => self.publish(connection, stop, drain).await?,
+                    None => return ControlFlow::Break(()),
+                }
+            }
+        };
+        let flow = link.run_during(publish).await;
+        (self.connection, self.has_suspect) = (shared, false);
+        flow
+    }
+
+    async fn next_connection(&mut self, stop: &CancellationToken) -> Option<Arc<Connection>> {
+        let report = |state| self.handle.set_state(state);
+        self.connection.next(stop, report).await
+    }
+
+    /// Publishes on one channel until it ends. Returns `Break` if the sink has stopped.
+    async fn publish(
+        &mut self,
+        connection: Arc<Connection>,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        let Some(opened) = stop.run_until_cancelled(self.open(&connection)).await else {
+            return ControlFlow::Break(());
+        };
+        drop(connection);
+        let end = match opened {
+            Ok((channel, replies)) => {
+                let end = Session::new(self, &channel, replies).run(stop, drain).await;
+                channel.close().await;
+                end
+            }
+            Err(fault) => {
+                self.report_failure(&fault);
+                End::Failed
+            }
+        };
+        match end {
+            End::Stopped => return ControlFlow::Break(()),
+            End::MessageRefused => {}
+            End::Failed => self.connection.back_off(stop).await,
+        }
+        ControlFlow::Continue(())
     }
 
     /// Opens a channel in confirm mode, and the reply consumer of a request route.

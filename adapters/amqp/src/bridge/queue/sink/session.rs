@@ -54,6 +54,8 @@ struct Published {
     is_persistent: bool,
     /// Whether the message may be sent again if the broker might already have it.
     may_repeat: bool,
+    /// Whether an earlier attempt may have reached the broker.
+    is_resent: bool,
     /// The correlation ID of a request that expects a reply.
     correlation_id: Option<Box<str>>,
 }
@@ -117,7 +119,8 @@ impl<'a> Session<'a> {
         let in_flight = self
             .confirms
             .iter()
-            .filter_map(|pending| pending.0.as_ref());
+            .filter_map(|pending| pending.0.as_ref())
+            .inspect(|message| self.sink.has_suspect |= message.is_resent);
         let requests = self.replies.iter_mut().flat_map(Replies::drain);
         let unknown = in_flight.map(|message| message.id).chain(requests);
         self.completed
@@ -247,6 +250,7 @@ impl<'a> Session<'a> {
             may_repeat: config.route.delivery == DeliveryClass::AtLeastOnce
                 && !config.route.is_request
                 && !delivery.envelope.at_most_once,
+            is_resent: delivery.attempt > 0,
             correlation_id,
         };
         if let Err((outcome, reason)) = message.check(self.channel) {
@@ -455,6 +459,7 @@ impl<'a> Session<'a> {
                     Outcome::Unavailable
                 }
                 Closure::Message(_) | Closure::Exchange | Closure::Connection => {
+                    self.sink.has_suspect |= message.is_resent;
                     Outcome::Indeterminate
                 }
             };
