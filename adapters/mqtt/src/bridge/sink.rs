@@ -21,6 +21,8 @@ use crate::state::Granted;
 
 /// The most messages that one route sends before the next route has its turn.
 const MAX_BATCH: usize = 128;
+/// After this many attempts with an unknown outcome, a route suspects a message of being poison.
+const SUSPECT_AFTER: u32 = 2;
 /// How long a request waits for its reply if it has no deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -180,6 +182,10 @@ pub(crate) struct Sinks {
     batch: Vec<Delivery>,
     /// The sinks that have unreported outcomes.
     dirty: Vec<usize>,
+    /// The number of deliveries that the connection has taken and not completed.
+    pending: usize,
+    /// Whether the last of them is a suspected poison message.
+    is_suspect_pending: bool,
     retain_available: bool,
 }
 
@@ -190,6 +196,8 @@ impl Sinks {
             current: 0,
             batch: Vec::new(),
             dirty: Vec::new(),
+            pending: 0,
+            is_suspect_pending: false,
             retain_available: false,
         }
     }
@@ -205,6 +213,7 @@ impl Sinks {
         self.sinks
             .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
         self.retain_available = granted.retain;
+        self.pending = 0;
         for sink in &mut self.sinks {
             sink.set_qos(sink.negotiate(granted, may_lower_qos));
         }
@@ -259,6 +268,11 @@ impl Sinks {
             if room == 0 && sink.qos > Some(QoS::AtMostOnce) {
                 return None;
             }
+            // A suspect is sent alone, or the messages of other routes would be blamed with it.
+            let is_suspect = self.batch.last()?.attempt >= SUSPECT_AFTER;
+            if self.pending > 0 && (is_suspect || self.is_suspect_pending) {
+                return None;
+            }
             let delivery = self.batch.pop()?;
             let Some(qos) = sink.qos else {
                 sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
@@ -292,6 +306,8 @@ impl Sinks {
                 delivery,
                 request,
             };
+            self.pending += 1;
+            self.is_suspect_pending = is_suspect;
             return Some((publish, pending));
         }
     }
@@ -325,6 +341,7 @@ impl Sinks {
         reason: Option<Reason>,
         requests: &mut Requests,
     ) {
+        self.pending = self.pending.saturating_sub(1);
         let sink = &mut self.sinks[pending.sink];
         if sink.config.route.is_request {
             match (outcome.reached(), pending.request) {

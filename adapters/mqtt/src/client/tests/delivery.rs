@@ -79,6 +79,54 @@ async fn a_message_that_ends_every_connection_is_dead_lettered_and_the_rest_arri
 }
 
 #[tokio::test(start_paused = true)]
+async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
+    for qos in [1, 2] {
+        let fabric = MemoryFabric::new();
+        let settings = RouteSettings {
+            dead_letter: DeadLetterTarget::Store,
+            ..RouteSettings::default()
+        };
+        fabric.add_route("a", settings.clone());
+        fabric.add_route("b", settings);
+        let mut broker = broker();
+        broker.version = VersionChoice::V311;
+        let sinks = vec![sink("a", qos), sink("b", qos)];
+        let mut world = World::start(broker, fabric.clone(), Vec::new(), sinks);
+        let _sources = [
+            feed(&fabric, "a", &["poison"]),
+            feed(&fabric, "b", &["1", "2"]),
+        ];
+        let mut peer = world.connected(false).await;
+        let finished = |name| {
+            let counters = fabric.counters(name);
+            counters.delivered + counters.dead_lettered.total()
+        };
+        while finished("a") + finished("b") < 3 {
+            // The broker is slow, so it reads several packets before it answers.
+            let mut received = Vec::new();
+            while let Ok(packet) = timeout(Duration::from_secs(1), peer.next()).await {
+                match packet.unwrap() {
+                    Packet::Publish(publish) => received.push(publish),
+                    Packet::PubRel(ack) => peer.write(&Packet::PubComp(ack)).await,
+                    other => panic!("{other:?}"),
+                }
+            }
+            if received.iter().any(|publish| publish.payload == "poison") {
+                drop(peer);
+                peer = world.connected(true).await;
+                continue;
+            }
+            for publish in &received {
+                peer.acknowledge(publish).await;
+            }
+        }
+        assert_eq!(fabric.counters("b").delivered, 2, "QoS {qos}");
+        assert_eq!(fabric.counters("a").dead_lettered.total(), 1);
+        world.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_broker_gets_no_second_copy() {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
