@@ -10,7 +10,8 @@
 //! | --- | --- |
 //! | is told the same, and its routes go on | goes on |
 //! | is new | is made, and its addresses are bound, before anything changes; it serves when the routes are in force |
-//! | is a ZeroMQ PULL or PUSH socket, and only its routes are edited | goes on with the edited routes |
+//! | is a ZeroMQ socket, and only the adapters at the other ends of its routes are replaced | stays open |
+//! | is a ZeroMQ PULL or PUSH socket, and only its routes change | stays open with the new routes |
 //! | is told something else, or has other routes | ends as it does at a stop, and the next one begins; TCP sockets go on listening |
 //! | is gone | ends when its routes have nothing left for it |
 //!
@@ -27,11 +28,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::Termini;
 use weida_bridge::{Fabric, RouteId, Scope};
-use weida_zmq::bridge::ReloadHandle;
+use weida_zmq::bridge::{ReloadHandle, RouteSwitch};
 
 use self::addresses::{are_free, doors};
 use self::counted::Counted;
@@ -74,7 +76,7 @@ struct One {
     view: Option<View>,
     reconnect: Option<Arc<dyn Fn() + Send + Sync>>,
     files: Option<Files>,
-    /// Takes edited routes as long as the plan's `fixed` text is this one.
+    /// Takes other routes as long as the plan's `fixed` text is this one.
     reload: Option<(Arc<str>, ReloadHandle)>,
     counted: Arc<Counted>,
     /// Connections that the adapters before this one had.
@@ -120,10 +122,12 @@ enum How {
 pub(crate) struct NextOpened {
     next: Vec<Next>,
     removed: Vec<Key>,
-    /// The new `dialled` and `told` of each place whose adapter goes on.
+    /// The new `dialled` and `told` of each component that keeps its adapter.
     kept: Vec<(Key, Option<bool>, String)>,
     /// Applies the changes to those adapters.
     updates: Vec<Box<dyn FnOnce() + Send>>,
+    /// Attaches the ZeroMQ sockets that stay open to the new routes.
+    switches: Vec<RouteSwitch>,
     logins: Option<NextLogins>,
 }
 
@@ -132,6 +136,8 @@ pub(crate) struct Compared {
     plans: Vec<Plan>,
     /// Those that need an adapter of their own.
     anew: HashSet<Key>,
+    /// The components that cannot keep their adapter, whatever happens to their routes.
+    reopened: HashSet<Key>,
     logins: NextLogins,
 }
 
@@ -262,10 +268,10 @@ impl Opened {
         let known = self.logins().clone();
         let logins = known.read(config)?;
         let termini = self.0.termini.as_ref();
-        let mut plans = adapters::plans(config, &logins.all, termini, self.0.own);
+        let plans = adapters::plans(config, &logins.all, termini, self.0.own);
         let now = self.0.places.load();
-        let mut anew = HashSet::new();
-        for plan in &mut plans {
+        let (mut anew, mut reopened) = (HashSet::new(), HashSet::new());
+        for plan in &plans {
             let (_, name) = &plan.key;
             // A secret is in no text.
             let tables = [format!("listen.{name}."), format!("broker.{name}.")];
@@ -276,7 +282,7 @@ impl Opened {
             let mut served = now.iter().filter(|it| it.key == plan.key);
             let must_reopen = is_changed || mended.contains(&plan.key);
             if must_reopen {
-                plan.in_place = None;
+                reopened.insert(plan.key.clone());
             }
             if must_reopen || !served.any(|it| *it.told == *plan.told) {
                 anew.insert(plan.key.clone());
@@ -285,6 +291,7 @@ impl Opened {
         Ok(Compared {
             plans,
             anew,
+            reopened,
             logins,
         })
     }
@@ -303,6 +310,7 @@ impl Opened {
         let Compared {
             plans,
             anew,
+            reopened,
             logins,
         } = compared;
         let now = self.0.places.load_full();
@@ -317,6 +325,11 @@ impl Opened {
             let refused = Refused::at(&plan.key);
             let before = now.iter().find(|it| it.key == plan.key);
             if let Some(before) = before.filter(|_| !anew.contains(&plan.key)) {
+                if let Some(((_, handle), in_place)) = before.reload.as_ref().zip(plan.in_place) {
+                    let switch = handle.reattach(&in_place.config, &**seam);
+                    next.switches
+                        .push(switch.map_err(|error| refused(line(&error)))?);
+                }
                 next.kept.push((plan.key, plan.dialled, plan.told));
                 if let Some(files) = &before.files {
                     next.updates.push(files().map_err(refused)?);
@@ -325,12 +338,13 @@ impl Opened {
             }
             if let Some((fixed, handle)) = before.and_then(|before| before.reload.as_ref())
                 && let Some(in_place) = plan.in_place.as_ref().filter(|next| next.fixed == *fixed)
-                && let Some(update) = handle
-                    .prepare(&in_place.config, &**seam)
+                && !reopened.contains(&plan.key)
+                && let Some(switch) = handle
+                    .replace_routes(&in_place.config, &**seam)
                     .map_err(|error| refused(line(&error)))?
             {
                 next.kept.push((plan.key, plan.dialled, plan.told));
-                next.updates.push(update);
+                next.switches.push(switch);
                 continue;
             }
             let (doors, bound) = doors(&plan, before, &mut given).map_err(&refused)?;
@@ -375,6 +389,7 @@ impl Opened {
             removed,
             kept,
             updates,
+            switches: _,
             logins,
         } = next;
         updates.into_iter().for_each(|commit| commit());
@@ -460,6 +475,12 @@ fn not_opened(name: &str, refused: &str) {
 }
 
 impl NextOpened {
+    /// Starts to switch the ZeroMQ sockets that stay open. Call this before the new routes are
+    /// activated; [`Opened::commit`] completes it.
+    pub(crate) async fn switch_sockets(&mut self) {
+        self.updates.extend(join_all(self.switches.drain(..)).await);
+    }
+
     /// Opens the places that are new, where nobody is served yet: what is wrong with them ends the start.
     ///
     /// # Errors
@@ -490,6 +511,9 @@ impl Compared {
             let ends = ends.filter_map(|it| it.foreign());
             ends.filter_map(ForeignEnd::served_at).collect()
         };
+        let edited = others.clone();
+        let sockets = self.plans.iter().filter(|plan| plan.in_place.is_some());
+        let sockets: HashSet<_> = sockets.map(|plan| &plan.key).collect();
         loop {
             let before = (self.anew.len(), others.len());
             for route in &config.routes {
@@ -499,7 +523,9 @@ impl Compared {
                     others.insert(id.clone());
                 }
                 if others.contains(id) {
-                    self.anew.extend(places);
+                    // A ZeroMQ socket reattaches to a route that has not changed.
+                    let is_affected = |key: &Key| edited.contains(id) || !sockets.contains(key);
+                    self.anew.extend(places.into_iter().filter(is_affected));
                 }
             }
             if before == (self.anew.len(), others.len()) {

@@ -44,7 +44,7 @@ pub(crate) struct Plan {
     pub(crate) in_place: Option<InPlace>,
 }
 
-/// The configuration with which a running ZeroMQ socket takes edited routes and stays open.
+/// The configuration with which a running ZeroMQ socket takes other routes and stays open.
 pub(crate) struct InPlace {
     /// Everything that needs a new socket when it changes, as text.
     pub(crate) fixed: Arc<str>,

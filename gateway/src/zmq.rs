@@ -64,12 +64,9 @@ fn plan(
         let is_here = it.listen.as_ref().is_none_or(|at| **at == **name);
         dialled.is_none() && is_here && !it.who.is_empty()
     });
-    let sources = one.ingress.iter().map(|end| &end.route.id);
-    let sinks = one.egress.iter().map(|end| &end.route.id);
-    let routes: BTreeSet<_> = sources.chain(sinks).collect();
     let fixed = (&one.sockets, &one.grants, one.limits, one.drain_timeout);
     let in_place = Some(InPlace {
-        fixed: format!("{fixed:?}{routes:?}{secret}").into(),
+        fixed: format!("{fixed:?}{secret}").into(),
         config: one.clone(),
     });
     Plan {

@@ -252,7 +252,7 @@ impl Running {
             mqtt,
             brokers,
             prints,
-            opened,
+            mut opened,
             weida,
             certificates,
         } = next;
@@ -261,6 +261,7 @@ impl Running {
             .map(|it| Arc::clone(it.grants.refusals()))
             .collect();
         self.trust.update(weida_side::trust(&config.identity));
+        opened.switch_sockets().await;
         let retired = draft.commit(&config, sources, dials);
         if let Some(renewal) = mqtt {
             // False when it has ended, and with it the process.

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use weida_testkit::free_address;
-use weida_zmq::{Context, PullSocket, PushSocket};
+use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
 use crate::world::{Gateway, MQTT, PATIENCE, Wire, until};
 
@@ -285,8 +285,14 @@ fn gateway_14_a_full_store_is_an_alarm_of_the_route_that_spills() {
 
 /// ZeroMQ peers do not resend, so closing either socket would lose messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn editing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
+async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     const COUNT: usize = 900;
+    const ROUTE: &str = "[[route]]
+        name = 'work'
+        from = { socket = 'jobs' }
+        to = { socket = 'workers' }
+        buffer = { messages = 10 }
+        max_hops = 4";
     let producer = PushSocket::new(&Context::new()).unwrap();
     let jobs = producer.bind("tcp://127.0.0.1:*").unwrap();
     let gateway = Gateway::run(&format!(
@@ -296,6 +302,7 @@ async fn editing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
         pattern = 'push'
         bind = 'tcp://127.0.0.1:0'
         auth = ['anonymous']
+        zmq = {{ backlog = 100 }}
         [[grant]]
         who = ['anonymous']
         listen = 'workers'
@@ -305,34 +312,106 @@ async fn editing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
         protocol = 'zmq'
         pattern = 'pull'
         url = '{jobs}'
-        [[route]]
-        name = 'work'
-        from = {{ socket = 'jobs' }}
-        to = {{ socket = 'workers' }}
-        buffer = {{ messages = 10 }}
-        max_hops = 4"
+        {ROUTE}"
     ));
-    for number in 0..COUNT {
-        producer.send(number.to_string()).await.unwrap();
-    }
+    let send = async |batch: usize| {
+        for number in batch * COUNT..(batch + 1) * COUNT {
+            producer.send(number.to_string()).await.unwrap();
+        }
+    };
+    // A socket that a reload has replaced behaves like the first.
+    gateway.reload_with("backlog = 100", "backlog = 50");
+    send(0).await;
     until(|| gateway.metric("route_received_total") >= 10.0);
     gateway.reload_with("max_hops = 4", "max_hops = 5");
     until(|| gateway.get("routes/work")["state"] == "retrying");
+    gateway.reload_with("name = 'work'", "name = 'renamed'");
 
     let worker = PullSocket::new(&Context::new()).unwrap();
     let address = gateway.address();
     let address = address.trim_start_matches("tcp://");
     worker.connect(format!("tcp://{address}")).unwrap();
-    for number in 0..2 * COUNT {
-        if number == COUNT / 2 {
-            gateway.reload_with("max_hops = 5", "max_hops = 4");
+    let receive = async |batch: usize| {
+        for number in batch * COUNT..(batch + 1) * COUNT {
+            let received = tokio::time::timeout(PATIENCE, worker.recv()).await.unwrap();
+            assert_eq!(received.unwrap().first(), &number.to_string());
         }
-        if number >= COUNT {
-            producer.send(number.to_string()).await.unwrap();
-        }
-        let received = tokio::time::timeout(PATIENCE, worker.recv()).await.unwrap();
-        assert_eq!(received.unwrap().first(), &number.to_string());
+    };
+    receive(0).await;
+    send(1).await;
+    receive(1).await;
+    for (batch, from, to) in [
+        (2, "max_hops = 5", "max_hops = 4"),
+        (3, "name = 'renamed'", "name = 'work'"),
+    ] {
+        send(batch).await;
+        gateway.reload_with(from, to);
+        receive(batch).await;
     }
+    gateway.reload_with(ROUTE, "# no route");
+    send(4).await;
+    gateway.reload_with("# no route", ROUTE);
+    receive(4).await;
     assert_eq!(gateway.get("brokers/jobs")["connects"], 1);
+    assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
+}
+
+/// The edit replaces the NATS adapter, and with it one end of each ZeroMQ route.
+#[tokio::test(flavor = "multi_thread")]
+async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    let (feed, nats) = (publisher.bind("tcp://127.0.0.1:*").unwrap(), free_address());
+    let gateway = Gateway::run(&format!(
+        "[[listen]]
+        name = 'screens'
+        protocol = 'zmq'
+        pattern = 'pub'
+        bind = 'tcp://127.0.0.1:0'
+        auth = ['anonymous']
+        [[grant]]
+        who = ['anonymous']
+        listen = 'screens'
+        subscribe = ['']
+        [[broker]]
+        name = 'feed'
+        protocol = 'zmq'
+        pattern = 'sub'
+        url = '{feed}'
+        [[broker]]
+        name = 'nats'
+        protocol = 'nats'
+        url = 'nats://{nats}'
+        [[route]]
+        name = 'in'
+        from = {{ socket = 'feed', prefix = ['topic'] }}
+        to = {{ broker = 'nats', subject = 'in' }}
+        [[route]]
+        name = 'out'
+        from = {{ broker = 'nats', subject = 'out.>' }}
+        to = {{ socket = 'screens' }}
+        [[route]]
+        name = 'other'
+        from = {{ broker = 'nats', subject = 'a' }}
+        to = {{ broker = 'nats', subject = 'b' }}"
+    ));
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    let address = gateway.address();
+    let address = address.trim_start_matches("tcp://");
+    subscriber.connect(format!("tcp://{address}")).unwrap();
+    let exchange = |prefix: &'static str, subscriptions: f64| {
+        subscriber.subscribe(prefix).unwrap();
+        until(|| gateway.metric(r#"subscriptions{listener="screens"}"#) >= subscriptions);
+        let before = gateway.metric("route_received_total");
+        until(|| {
+            publisher
+                .try_send(Message::multipart(["topic", "x"]))
+                .unwrap();
+            gateway.metric("route_received_total") > before
+        });
+    };
+    exchange("out.a", 1.0);
+    gateway.reload_with("subject = 'b'", "subject = 'c'");
+    exchange("out.b", 2.0);
+    assert_eq!(gateway.get("brokers/feed")["connects"], 1);
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }

@@ -79,7 +79,7 @@ impl ZmqAdapter {
         for socket in &config.sockets {
             let station = Arc::new(station(&config, socket, &fabric, &grants)?);
             let (job, ends) = job(&config, &station, &*fabric)?;
-            station.set_routes(ends);
+            station.update_routes(|routes| *routes = ends);
             let next = Arc::default();
             works.push(Work { station, job, next });
         }
@@ -102,13 +102,12 @@ impl ZmqAdapter {
         self.works.iter().map(of).collect()
     }
 
-    /// Returns a handle that replaces the routes of `socket`, if that is a PULL or PUSH socket.
+    /// Returns a handle that replaces the routes of `socket`.
     #[must_use]
     pub fn reload_handle(&self, socket: &str) -> Option<ReloadHandle> {
         let mut works = self.works.iter();
         let work = works.find(|work| *work.station.config.name == *socket)?;
-        let pattern = work.station.config.pattern;
-        matches!(pattern, SocketPattern::Pull | SocketPattern::Push).then(|| ReloadHandle {
+        Some(ReloadHandle {
             station: Arc::downgrade(&work.station),
             next: Arc::downgrade(&work.next),
         })
@@ -322,30 +321,40 @@ impl Job {
     ) {
         loop {
             let replaced = stop.child_token();
-            let mut running = pin!(self.run(replaced.clone(), until.clone()));
+            let mut running = pin!(self.run(replaced.clone(), &stop, until.clone()));
             self = tokio::select! {
-                () = &mut running => return,
+                biased;
                 job = next.take() => job,
+                _ = &mut running => return,
             };
             replaced.cancel();
-            running.await;
+            if let (Some(previous), Self::Pusher(job)) = (running.await, &mut self) {
+                job.take_over(previous);
+            }
         }
     }
 
+    /// Runs until `stop`, which a reload or `shutdown` cancels. Returns a pusher for the next job
+    /// to take over.
     async fn run(
         self,
         stop: CancellationToken,
+        shutdown: &CancellationToken,
         until: impl Fn() -> Instant + Send + Sync + 'static,
-    ) {
+    ) -> Option<Pusher> {
         match self {
             Self::Idle => stop.cancelled().await,
             Self::Subscriber(job) => job.run(stop).await,
             Self::Publisher(job) => job.run(stop).await,
-            Self::Puller(job) => job.run(stop).await,
-            Self::Pusher(job) => job.run(stop).await,
+            Self::Puller(job) => job.run(stop, shutdown).await,
+            Self::Pusher(mut job) => {
+                job.run(stop).await;
+                return Some(*job);
+            }
             Self::Requests(job) => job.run(stop, until).await,
             Self::Workers(job) => job.run(stop, until).await,
         }
+        None
     }
 }
 
@@ -472,6 +481,7 @@ fn station(
         fabric: Arc::clone(fabric),
         grants: Arc::clone(grants),
         routes: Mutex::default(),
+        next_sinks: Arc::default(),
         context,
         known: Mutex::new(HashMap::new()),
     })
@@ -520,8 +530,12 @@ pub(super) fn job(
     let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
     let ends = RouteEnds {
         sources: intakes.iter().map(|intake| intake.source.fork()).collect(),
-        sinks: sinks.iter().map(|sink| sink.handle.completer()).collect(),
+        sinks: sinks
+            .iter()
+            .map(|sink| (sink.config.route.id.clone(), sink.handle.completer()))
+            .collect(),
     };
+    let sinks = Sinks::new(sinks, &station.next_sinks);
     let station = Arc::clone(station);
     let job = match station.config.pattern.joins() {
         Pattern::Publish if !intakes.is_empty() => {
@@ -529,11 +543,11 @@ pub(super) fn job(
         }
         // Also without a route: whoever subscribes hears that nothing comes.
         Pattern::Subscribe => {
-            let routes = sinks.iter().map(|it| &it.config);
+            let routes = sinks.routes.iter().map(|it| &it.config);
             let subscriptions = Subscriptions::new(config.limits, routes);
             Job::Publisher(Box::new(Publisher {
                 station,
-                sinks: Sinks::new(sinks),
+                sinks,
                 subscriptions,
             }))
         }
@@ -541,10 +555,7 @@ pub(super) fn job(
             Some(intake) => Job::Puller(Box::new(Puller { station, intake })),
             None => Job::Idle,
         },
-        Pattern::Pull if !sinks.is_empty() => {
-            let sinks = Sinks::new(sinks);
-            Job::Pusher(Box::new(Pusher { station, sinks }))
-        }
+        Pattern::Pull => Job::Pusher(Box::new(Pusher { station, sinks })),
         Pattern::Request => match intakes.pop() {
             Some(intake) => Job::Requests(Box::new(Requests {
                 station,
@@ -553,8 +564,8 @@ pub(super) fn job(
             })),
             None => Job::Idle,
         },
-        Pattern::Reply if !sinks.is_empty() => {
-            Job::Workers(Box::new(Workers::new(station, Sinks::new(sinks))))
+        Pattern::Reply if !sinks.routes.is_empty() => {
+            Job::Workers(Box::new(Workers::new(station, sinks)))
         }
         _ => Job::Idle,
     };

@@ -41,7 +41,7 @@ pub use error::{BindError, ConfigError, RunError};
 pub use frames::{FrameLayout, FramePart, LayoutError};
 pub use grants::{Grant, Who};
 pub use names::{TopicEncoding, ZEROMQ};
-pub use reload::ReloadHandle;
+pub use reload::{ReloadHandle, RouteSwitch};
 
 /// The most messages that move between a socket and a route at once.
 const BATCH_MESSAGES: usize = 128;

@@ -149,12 +149,10 @@ impl Publisher {
         taken
     }
 
-    fn count(&self) {
+    fn count(&mut self) {
         let total = self.subscriptions.total() as u64;
         self.station.metrics.subscriptions.set(total);
-        for sink in &self.sinks.routes {
-            sink.handle.set_has_consumers(total > 0);
-        }
+        self.sinks.set_has_consumers(total > 0);
     }
 
     /// Publishes a batch. Returns the number of full peers if a message has to wait for one.

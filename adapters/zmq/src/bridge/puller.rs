@@ -3,7 +3,9 @@
 //! The socket is read only while the route has admitted everything read before, so a full route
 //! applies backpressure to the PUSH peers.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +21,8 @@ pub(super) struct Puller {
 }
 
 impl Puller {
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    /// Reads until `stop`. Unless that is a `shutdown`, unread messages stay for the next route.
+    pub(super) async fn run(mut self, stop: CancellationToken, shutdown: &CancellationToken) {
         loop {
             let next = async {
                 self.intake.flush().await;
@@ -31,12 +34,16 @@ impl Puller {
                 message = next => message,
             };
             let Some(message) = message else { return };
-            super::pace(self.read_batch(message)).await;
+            let count = self.read_batch(message);
+            // A reload may close the route as soon as this task yields.
+            let _: Poll<()> = poll_fn(|cx| Poll::Ready(self.intake.poll_flush(cx))).await;
+            super::pace(count).await;
         }
         // Peers do not resend the messages that the socket has already received.
         let mut left = self.station.socket.shared.waiting_in();
         self.intake.flush().await;
         while left > 0
+            && shutdown.is_cancelled()
             && let Some(message) = self.station.try_recv()
         {
             left = left.saturating_sub(self.read_batch(message));

@@ -29,7 +29,18 @@ pub(super) struct Pusher {
 }
 
 impl Pusher {
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    /// Keeps serving the routes of `previous` that a reload has removed, until they close.
+    pub(super) fn take_over(&mut self, previous: Self) {
+        self.sinks.keep_removed(previous.sinks);
+        self.station.update_routes(|routes| {
+            for sink in &self.sinks.routes {
+                let entry = routes.sinks.entry(sink.config.route.id.clone());
+                entry.or_insert_with(|| sink.handle.completer());
+            }
+        });
+    }
+
+    pub(super) async fn run(&mut self, stop: CancellationToken) {
         let station = &*self.station;
         let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
         loop {

@@ -1,22 +1,30 @@
 //! Converts the deliveries of a socket's routes into ZeroMQ messages.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
-use std::task::Poll;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use weida_bridge::{
-    Delivery, Envelope, Fabric, Outcome, Refusal, ReservedNames, SinkHandle, Topic,
+    Delivery, Envelope, Fabric, Outcome, Refusal, ReservedNames, RouteId, SinkHandle, Topic,
 };
 
 use super::config::{EgressRoute, SocketConfig};
 use super::error::ConfigError;
+use crate::context::lock;
 use crate::zmtp::Frames;
+
+/// For each route, the handle to continue with once a reload has ended the current one.
+pub(super) type NextSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
 
 /// The destination end of one route.
 #[derive(Debug)]
 pub(super) struct Sink {
     pub(super) config: EgressRoute,
     pub(super) handle: SinkHandle,
+    /// The handle before the last reload. Dropping it would end its pending requests.
+    previous: Option<SinkHandle>,
     max_message_bytes: usize,
     /// The last topic and its topic frame.
     last: Option<(Topic, Bytes)>,
@@ -34,6 +42,7 @@ impl Sink {
             handle: handle.map_err(|source| ConfigError::Fabric { route, source })?,
             max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
             config,
+            previous: None,
             last: None,
         })
     }
@@ -87,12 +96,43 @@ impl Sink {
 #[derive(Debug)]
 pub(super) struct Sinks {
     pub(super) routes: Vec<Sink>,
+    next: NextSinks,
+    has_consumers: Option<bool>,
     turn: usize,
 }
 
 impl Sinks {
-    pub(super) const fn new(routes: Vec<Sink>) -> Self {
-        Self { routes, turn: 0 }
+    pub(super) fn new(routes: Vec<Sink>, next: &NextSinks) -> Self {
+        Self {
+            routes,
+            next: Arc::clone(next),
+            has_consumers: None,
+            turn: 0,
+        }
+    }
+
+    /// Takes over the routes that a reload has removed, because they may still hold messages.
+    pub(super) fn keep_removed(&mut self, previous: Self) {
+        let mut cx = Context::from_waker(Waker::noop());
+        for mut sink in previous.routes {
+            let id = &sink.config.route.id;
+            if self.routes.iter().all(|other| other.config.route.id != *id)
+                && sink
+                    .handle
+                    .poll_recv_many(&mut cx, &mut Vec::new(), 0)
+                    .is_pending()
+            {
+                self.routes.push(sink);
+            }
+        }
+    }
+
+    /// Reports to all routes whether the socket has any subscription.
+    pub(super) fn set_has_consumers(&mut self, any: bool) {
+        self.has_consumers = Some(any);
+        for sink in &self.routes {
+            sink.handle.set_has_consumers(any);
+        }
     }
 
     /// Appends up to `max` deliveries of one route to `out` and returns the route's index. Stays
@@ -101,14 +141,30 @@ impl Sinks {
         poll_fn(|cx| {
             for step in 0..self.routes.len() {
                 let index = (self.turn + step) % self.routes.len();
-                let handle = &mut self.routes[index].handle;
-                if let Poll::Ready(Some(_)) = handle.poll_recv_many(cx, out, max) {
-                    self.turn = index + 1;
-                    return Poll::Ready(index);
+                match self.routes[index].handle.poll_recv_many(cx, out, max) {
+                    Poll::Ready(Some(_)) => {
+                        self.turn = index + 1;
+                        return Poll::Ready(index);
+                    }
+                    Poll::Ready(None) => self.switch_handle(index, cx),
+                    Poll::Pending => {}
                 }
             }
             Poll::Pending
         })
         .await
+    }
+
+    /// Continues with a route's next handle, if a reload has provided one.
+    fn switch_handle(&mut self, index: usize, cx: &Context<'_>) {
+        let sink = &mut self.routes[index];
+        let Some(next) = lock(&self.next).remove(&sink.config.route.id) else {
+            return;
+        };
+        if let Some(any) = self.has_consumers {
+            next.set_has_consumers(any);
+        }
+        sink.previous = Some(std::mem::replace(&mut sink.handle, next));
+        cx.waker().wake_by_ref();
     }
 }

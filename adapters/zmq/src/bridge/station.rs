@@ -12,8 +12,8 @@ use tracing::{debug, info, warn};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::roster::{Activity, Listed};
 use weida_bridge::{
-    Claim, Completer, ConnectionState, Delivery, DropCause, Fabric, Outcome, Principal, SessionRef,
-    SourceHandle, TurnedAway,
+    Claim, Completer, ConnectionState, Delivery, DropCause, Fabric, Outcome, Principal, RouteId,
+    SessionRef, SourceHandle, TurnedAway,
 };
 
 use super::BATCH_MESSAGES;
@@ -22,7 +22,7 @@ use super::config::{Side, SocketConfig, SocketPattern};
 use super::grants::Grant;
 use super::metrics::{Ended, Reason, SocketMetrics};
 use super::seen::Seen;
-use super::sink::Sinks;
+use super::sink::{NextSinks, Sinks};
 use crate::context::{Context, lock};
 use crate::core::{Core, PeerKey, Received};
 use crate::engine::EndpointState;
@@ -48,6 +48,7 @@ pub(super) struct Station {
     pub(super) grants: Arc<[Grant]>,
     /// The socket's routes, and the state that was last reported to them.
     pub(super) routes: Mutex<(RouteEnds, Option<ConnectionState>)>,
+    pub(super) next_sinks: NextSinks,
     /// Owns the tasks of the socket.
     pub(super) context: Context,
     pub(super) known: Mutex<HashMap<u64, Entry>>,
@@ -59,7 +60,7 @@ pub(super) struct Station {
 #[derive(Default)]
 pub(super) struct RouteEnds {
     pub(super) sources: Vec<SourceHandle>,
-    pub(super) sinks: Vec<Completer>,
+    pub(super) sinks: HashMap<RouteId, Completer>,
 }
 
 impl RouteEnds {
@@ -67,7 +68,7 @@ impl RouteEnds {
         for source in &self.sources {
             source.set_state(state.clone());
         }
-        for sink in &self.sinks {
+        for sink in self.sinks.values() {
             sink.set_state(state.clone());
         }
     }
@@ -394,10 +395,10 @@ impl Station {
         ends.set_state(reported.insert(state));
     }
 
-    /// Replaces the routes, and reports the current state to the new ones.
-    pub(super) fn set_routes(&self, next: RouteEnds) {
+    /// Changes the routes, and reports the current state to them.
+    pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteEnds)) {
         let (ends, reported) = &mut *lock(&self.routes);
-        *ends = next;
+        update(ends);
         if let Some(state) = reported {
             ends.set_state(state);
         }
@@ -582,6 +583,7 @@ mod tests {
             fabric: Arc::new(MemoryFabric::new()),
             grants: Arc::default(),
             routes: Mutex::default(),
+            next_sinks: Arc::default(),
             context,
             known: Mutex::default(),
             early_events: Mutex::default(),

@@ -1,8 +1,11 @@
 //! PUB: a weida source to foreign subscribers, each judged and answered. [zmq 17.2 B2, 17.4]
 
-use weida_bridge::engine::RouteSettings;
+use weida_bridge::engine::{Ends, RouteSettings};
 use weida_bridge::metrics::{RefusedCause, RefusedOp, RetryCause};
-use weida_bridge::{BoxFuture, DropCause, Fabric, MemoryFabric, Outcome, Pattern, Topic};
+use weida_bridge::{
+    BoxFuture, DropCause, Fabric, FabricError, MemoryFabric, Outcome, Pattern, RouteId, SinkHandle,
+    SourceHandle, Topic,
+};
 use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
 use weida_zmq::bridge::{Config, FrameLayout, Who, ZEROMQ};
@@ -301,6 +304,43 @@ async fn queue_source_waits_for_an_absent_subscriber_and_holds_up_no_other_topic
     for number in 0..300 {
         let received = soon(subscriber.recv()).await.unwrap();
         assert_eq!(received.frames()[1], number.to_string());
+    }
+}
+
+/// The next configuration of one route.
+#[derive(Debug)]
+struct Reloaded(Ends);
+
+impl Fabric for Reloaded {
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, FabricError> {
+        Ok(self.0.source())
+    }
+
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, FabricError> {
+        self.0.sink().ok_or(FabricError::SinkTaken)
+    }
+}
+
+#[tokio::test]
+async fn subscriber_keeps_receiving_when_its_route_gets_new_ends() {
+    let fabric = MemoryFabric::new();
+    let route = fabric.add_route("out", RouteSettings::default());
+    let world = World::start(publisher(), &fabric).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("a").unwrap();
+    subscriber.connect(&world.endpoint).unwrap();
+    eventually("applied", || world.metrics.subscriptions.get() == 1).await;
+    let reload = world.reload.as_ref().unwrap();
+    for payload in ["1", "2", "3"] {
+        let next = Reloaded(route.prepare(RouteSettings::default()));
+        let finish = reload.reattach(&publisher(), &next).unwrap().await;
+        next.0.activate();
+        finish();
+        let mut source = next.0.source();
+        source.push(None, envelope("a", payload.as_bytes()));
+        soon(source.acks(&mut Vec::new())).await;
+        assert_eq!(soon(subscriber.recv()).await.unwrap().frames()[1], payload);
+        assert!(route.is_connected());
     }
 }
 

@@ -14,7 +14,9 @@ use weida_zmq::bridge::config::{
     Auth, EgressRoute, IngressRoute, Side, SocketConfig, SocketPattern,
 };
 use weida_zmq::bridge::metrics::SocketMetrics;
-use weida_zmq::bridge::{Config, Drained, FrameLayout, Grant, RunError, Who, ZEROMQ, ZmqAdapter};
+use weida_zmq::bridge::{
+    Config, Drained, FrameLayout, Grant, ReloadHandle, RunError, Who, ZEROMQ, ZmqAdapter,
+};
 
 pub(crate) const SOON: Duration = Duration::from_secs(10);
 
@@ -36,6 +38,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) struct World {
     pub(crate) endpoint: String,
     pub(crate) metrics: Arc<SocketMetrics>,
+    pub(crate) reload: Option<ReloadHandle>,
     stop: CancellationToken,
     tasks: JoinSet<Result<Drained, RunError>>,
 }
@@ -43,6 +46,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) async fn start(config: Config, fabric: &MemoryFabric) -> Self {
         let adapter = ZmqAdapter::new(config, Arc::new(fabric.clone())).unwrap();
+        let reload = adapter.reload_handle("socket");
         let bound = adapter.bind().await.unwrap();
         let endpoint = bound.local_addrs().first();
         let endpoint = endpoint.map_or_else(String::new, |it| it.at.clone());
@@ -53,6 +57,7 @@ impl World {
         Self {
             endpoint,
             metrics,
+            reload,
             stop,
             tasks,
         }
