@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | is told the same, and its routes go on | goes on |
 //! | is new | is made, and its addresses are bound, before anything changes; it serves when the routes are in force |
-//! | is a ZeroMQ socket, and only the adapters at the other ends of its routes are replaced | stays open |
+//! | is a ZeroMQ socket, and only the adapters at its routes' other ends change | stays open |
 //! | is a ZeroMQ PULL or PUSH socket, and only its routes change | stays open with the new routes |
 //! | is told something else, or has other routes | ends as it does at a stop, and the next one begins; TCP sockets go on listening |
 //! | is gone | ends when its routes have nothing left for it |
