@@ -27,6 +27,9 @@ use super::requests::Replies;
 use super::{SharedConnection, failure_state};
 use crate::amqp091::{BrokerMetrics, Channel, Connection, ExchangeSink, Fault, Link, LinkState};
 
+/// How long a route waits for a connection of its own before it returns to the shared one.
+const OWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The sink of one route.
 pub(crate) struct Sink {
     config: ExchangeSink,
@@ -77,7 +80,9 @@ impl Sink {
             && self.publish(connection, &stop, drain).await.is_continue()
         {
             if let Some(link) = own_link.as_ref().filter(|_| self.has_suspect)
-                && self.publish_alone(link, &stop, drain).await.is_break()
+                && Box::pin(self.publish_alone(link, &stop, drain))
+                    .await
+                    .is_break()
             {
                 return;
             }
@@ -85,7 +90,7 @@ impl Sink {
     }
 
     /// Publishes on connections of `link`. Returns `Continue` if the broker refuses one, as it does
-    /// at its connection limit. The sink is then back on the shared connection.
+    /// at its connection limit, or none opens in time. The sink is then back on the shared one.
     async fn publish_alone(
         &mut self,
         link: &Link,
@@ -101,6 +106,7 @@ impl Sink {
                 let connection = tokio::select! {
                     connection = self.next_connection(stop) => connection,
                     _ = state.wait_for(is_refused) => return ControlFlow::Continue(()),
+                    () = tokio::time::sleep(OWN_LINK_TIMEOUT) => return ControlFlow::Continue(()),
                 };
                 match connection {
                     Some(connection) => self.publish(connection, stop, drain).await?,
@@ -108,7 +114,7 @@ impl Sink {
                 }
             }
         };
-        let flow = link.run_during(publish).await;
+        let flow = Box::pin(link.run_during(publish)).await;
         (self.connection, self.has_suspect) = (shared, false);
         flow
     }
