@@ -116,12 +116,15 @@ impl Sinks {
         let mut cx = Context::from_waker(Waker::noop());
         for mut sink in previous.routes {
             let id = &sink.config.route.id;
-            if self.routes.iter().all(|other| other.config.route.id != *id)
-                && sink
-                    .handle
-                    .poll_recv_many(&mut cx, &mut Vec::new(), 0)
-                    .is_pending()
-            {
+            if self.routes.iter().any(|other| other.config.route.id == *id) {
+                continue;
+            }
+            // A socket without peers has not switched to the handle from an earlier reload yet.
+            if let Some(next) = lock(&self.next).remove(id) {
+                sink.handle = next;
+            }
+            let polled = sink.handle.poll_recv_many(&mut cx, &mut Vec::new(), 0);
+            if polled.is_pending() {
                 self.routes.push(sink);
             }
         }
