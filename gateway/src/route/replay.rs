@@ -1,6 +1,8 @@
 //! Sends dead letters and delivered messages through a route again.
 
 use std::collections::hash_map::{Entry, HashMap};
+use std::future::poll_fn;
+use std::task::Poll;
 
 use tokio::time::Instant;
 use weida_bridge::engine::Ends;
@@ -22,7 +24,8 @@ pub(super) enum Replay {
 impl Replay {
     /// Sends the messages in order, and returns when the route has finished with them.
     ///
-    /// A dead letter is removed once every route has delivered it or made a new dead letter of it.
+    /// A dead letter is removed once it is delivered or has become a new dead letter, in every
+    /// route that does not filter it out.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &Ends) {
         let sources = match &self {
             Self::DeadLetters(_, routes) if !routes.is_empty() => {
@@ -74,7 +77,9 @@ struct TakenLetter {
     usage: Usage,
     /// The number of routes that have not finished with it.
     pending: usize,
-    /// Whether a route has neither delivered it nor stored it again.
+    /// Whether a route has delivered it or stored it again.
+    is_taken: bool,
+    /// Whether a route should have done so, and has not.
     has_failed: bool,
 }
 
@@ -84,6 +89,7 @@ impl Window<'_> {
         let letter = TakenLetter {
             usage: self.letters.free(number)?,
             pending: self.sources.len(),
+            is_taken: false,
             has_failed: false,
         };
         self.taken.insert(number, letter);
@@ -92,9 +98,18 @@ impl Window<'_> {
 
     async fn wait_for(&mut self, outstanding: usize) {
         let mut acks = Vec::new();
-        let is_behind = |source: &&mut SourceHandle| source.outstanding() > outstanding;
-        while let Some(source) = self.sources.iter_mut().find(is_behind) {
-            source.acks(&mut acks).await;
+        let is_behind = |source: &SourceHandle| source.outstanding() > outstanding;
+        while self.sources.iter().any(is_behind) {
+            poll_fn(|cx| {
+                let mut poll = Poll::Pending;
+                for source in &mut self.sources {
+                    if source.poll_acks(cx, &mut acks).is_ready() {
+                        poll = Poll::Ready(());
+                    }
+                }
+                poll
+            })
+            .await;
             let mut done = Vec::new();
             for ack in acks.drain(..) {
                 let Entry::Occupied(mut entry) = self.taken.entry(ack.tag) else {
@@ -102,13 +117,16 @@ impl Window<'_> {
                 };
                 let letter = entry.get_mut();
                 let is_new_letter = matches!(ack.outcome, Outcome::DeadLettered(_));
-                letter.has_failed |= ack.outcome.reached().is_none() && !is_new_letter;
+                let is_taken = ack.outcome.reached().is_some() || is_new_letter;
+                let is_unwanted = ack.outcome == Outcome::Filtered || ack.outcome.reached_nobody();
+                letter.is_taken |= is_taken;
+                letter.has_failed |= !is_taken && !is_unwanted;
                 letter.pending -= 1;
                 if letter.pending > 0 {
                     continue;
                 }
                 let letter = entry.remove();
-                if letter.has_failed {
+                if letter.has_failed || !letter.is_taken {
                     self.letters.restore(ack.tag, letter.usage);
                 } else {
                     done.push(ack.tag);

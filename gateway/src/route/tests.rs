@@ -190,18 +190,23 @@ async fn backlog_of_a_removed_filter_is_replayed_to_the_routes_that_read_it() {
     let mut keeper = Route::with_filter(&kept, "keeper", "other/#", "");
     let mut reader = Route::with_filter(&kept, "reader", "plant/#", "");
     let mut archive = Route::with_filter(&kept, "archive", "#", "");
-    let orphan = Envelope::new(Topic::new(&MQTT, "plant/1"), vec![7].into(), Instant::now());
+    let picky = Route::with_filter(&kept, "picky", "#", "where = [{ max_payload = '1B' }]");
+    let orphan = Envelope::new(
+        Topic::new(&MQTT, "plant/1"),
+        vec![7, 0].into(),
+        Instant::now(),
+    );
     keeper
         .source
         .reject(Some(7), orphan, DropCause::BadName, REMOVED_FILTER);
     assert_eq!(keeper.unacknowledged().await, 0);
     let numbers = keeper.handle.letters().unwrap().numbers();
-    let all = [&keeper, &reader, &archive].map(|route| Arc::clone(&route.handle));
+    let all = [&keeper, &reader, &archive, &picky].map(|route| Arc::clone(&route.handle));
     assert_eq!(keeper.handle.replay(numbers.clone(), &all[..1]).await, 0);
     assert_eq!(keeper.handle.replay(numbers, &all).await, 1);
-    assert_eq!(reader.answer(Outcome::Receipt).await, [7]);
-    assert_eq!(disk.rows(b'D').await, 1);
     assert_eq!(archive.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(disk.rows(b'D').await, 1);
+    assert_eq!(reader.answer(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 0);
     assert_eq!(keeper.handle.engine().counters().received, 1);
     assert!(keeper.letters().await.is_empty());
