@@ -6,10 +6,11 @@
 //! | 2 | `memory_max` | `memory_high` | routes take nothing, clients are read only as far as nothing has to be kept |
 
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::Fabric as _;
@@ -42,12 +43,22 @@ const fn next(before: Level, used: u64, limits: MemoryLimits) -> Level {
     }
 }
 
-/// Watches until `stop`.
+/// Samples the process's memory until `stop`.
+///
+/// It uses its own thread, because a flood that fills the memory also delays the runtime's timers.
 pub(super) async fn watch(
     limits: Arc<ArcSwap<MemoryLimits>>,
     fabric: Arc<GatewayFabric>,
     stop: CancellationToken,
 ) {
+    let (running, stopped) = sync_channel(0);
+    let sampler = spawn_blocking(move || sample(&limits, &fabric, &stopped));
+    stop.cancelled().await;
+    drop(running);
+    let _: Result<(), _> = sampler.await;
+}
+
+fn sample(limits: &ArcSwap<MemoryLimits>, fabric: &GatewayFabric, stopped: &Receiver<()>) {
     let pressure = fabric.pressure();
     let mut until_next = Duration::ZERO;
     let set_routes = |level| {
@@ -56,11 +67,7 @@ pub(super) async fn watch(
             .iter()
             .for_each(|route| route.set_pressure(level))
     };
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => break,
-            () = sleep(until_next) => {}
-        }
+    while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {
         let Some(used) = resident_bytes() else {
             until_next = LOOK;
             continue;
