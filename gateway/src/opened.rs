@@ -135,7 +135,7 @@ pub(crate) struct NextOpened {
 pub(crate) struct Compared {
     plans: Vec<Plan>,
     /// Those that need an adapter of their own.
-    anew: HashSet<Key>,
+    to_replace: HashSet<Key>,
     /// The components that cannot keep their adapter, whatever happens to their routes.
     reopened: HashSet<Key>,
     logins: NextLogins,
@@ -270,7 +270,7 @@ impl Opened {
         let termini = self.0.termini.as_ref();
         let plans = adapters::plans(config, &logins.all, termini, self.0.own);
         let now = self.0.places.load();
-        let (mut anew, mut reopened) = (HashSet::new(), HashSet::new());
+        let (mut to_replace, mut reopened) = (HashSet::new(), HashSet::new());
         for plan in &plans {
             let (_, name) = &plan.key;
             // A secret is in no text.
@@ -285,12 +285,12 @@ impl Opened {
                 reopened.insert(plan.key.clone());
             }
             if must_reopen || !served.any(|it| *it.told == *plan.told) {
-                anew.insert(plan.key.clone());
+                to_replace.insert(plan.key.clone());
             }
         }
         Ok(Compared {
             plans,
-            anew,
+            to_replace,
             reopened,
             logins,
         })
@@ -309,7 +309,7 @@ impl Opened {
     ) -> Result<NextOpened, Refused> {
         let Compared {
             plans,
-            anew,
+            to_replace,
             reopened,
             logins,
         } = compared;
@@ -324,7 +324,7 @@ impl Opened {
         for plan in plans {
             let refused = Refused::at(&plan.key);
             let before = now.iter().find(|it| it.key == plan.key);
-            if let Some(before) = before.filter(|_| !anew.contains(&plan.key)) {
+            if let Some(before) = before.filter(|_| !to_replace.contains(&plan.key)) {
                 if let Some(((_, handle), in_place)) = before.reload.as_ref().zip(plan.in_place) {
                     let switch = handle.reattach(&in_place.config, &**seam);
                     next.switches
@@ -515,20 +515,21 @@ impl Compared {
         let sockets = self.plans.iter().filter(|plan| plan.in_place.is_some());
         let sockets: HashSet<_> = sockets.map(|plan| &plan.key).collect();
         loop {
-            let before = (self.anew.len(), others.len());
+            let before = (self.to_replace.len(), others.len());
             for route in &config.routes {
                 let places = places(route);
                 let id = &route.route.id;
-                if places.iter().any(|it| self.anew.contains(it)) {
+                if places.iter().any(|it| self.to_replace.contains(it)) {
                     others.insert(id.clone());
                 }
                 if others.contains(id) {
                     // A ZeroMQ socket reattaches to a route that has not changed.
                     let is_affected = |key: &Key| edited.contains(id) || !sockets.contains(key);
-                    self.anew.extend(places.into_iter().filter(is_affected));
+                    self.to_replace
+                        .extend(places.into_iter().filter(is_affected));
                 }
             }
-            if before == (self.anew.len(), others.len()) {
+            if before == (self.to_replace.len(), others.len()) {
                 return;
             }
         }

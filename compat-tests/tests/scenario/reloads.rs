@@ -482,7 +482,7 @@ delivery = "at-most-once"
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_7_4_a_route_leaves_a_broker_that_never_came() {
     let folder = tempfile::tempdir().unwrap();
-    let nobody = free_address();
+    let absent = free_address();
     let admin = free_port();
     let configuration = |to: &str| {
         format!(
@@ -515,7 +515,7 @@ bind = "127.0.0.1:{admin}"
 "##,
             match to.starts_with("broker") {
                 true => format!(
-                    "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://{nobody}\""
+                    "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://{absent}\""
                 ),
                 false => String::new(),
             }
