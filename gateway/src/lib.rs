@@ -1,4 +1,4 @@
-//! A message gateway that routes between MQTT, AMQP, NATS, ZeroMQ and weida.
+//! A message gateway that routes between brokers, clients and weida peers.
 //!
 //! The gateway connects to existing brokers, accepts clients on its own listeners, and moves
 //! messages along the routes in its configuration file. To try it, run
@@ -10,53 +10,40 @@
 //!
 //! # Modules
 //!
-//! | Area | Modules |
+//! Each module uses only those above it.
+//!
+//! | Module | Purpose |
 //! | --- | --- |
-//! | Command line | [`cli`] |
-//! | Configuration parsing and validation | [`config`] |
-//! | Startup, reload and shutdown | [`supervisor`], [`drain`] |
-//! | Connecting routes to their sources and destinations | [`fabric`] |
-//! | Route state | [`route`] |
-//! | Protocol adapter setup | [`mqtt`], [`amqp`], [`nats`], [`zmq`], [`adapters`] |
-//! | Authentication and access control | [`identity`], [`logins`], [`grants`] |
-//! | Persistence | [`store`], [`kept`] |
-//! | Admin API and dashboard | [`admin`], [`state`] |
-//! | Telemetry | [`metrics`], [`logging`], [`traces`], [`audit`] |
+//! | [`config`] | Loads and checks the configuration |
+//! | [`telemetry`] | Logs, traces and the audit log |
+//! | [`store`] | Storage engines |
+//! | [`persistence`] | Spools, dead letters and history |
+//! | [`topology`] | Builds, reloads, supervises and drains routes and components |
+//! | [`admin`] | The admin API and the dashboard |
+//! | [`process`] | Startup, signals, systemd, memory and identity |
+//! | `weida` | The weida runtime as an [`Adapter`](weida_bridge::Adapter) |
+//! | [`registry`] | The list of protocols |
+//! | [`cli`] | The command line |
 //!
 //! # How a message is routed
 //!
-//! 1. The source's adapter gets a [`SourceHandle`](weida_bridge::SourceHandle) from
-//!    [`GatewayFabric`](fabric::GatewayFabric) and pushes the message into it. For a weida source,
-//!    [`fabric`] does that.
+//! 1. The source's component gets a [`SourceHandle`](weida_bridge::SourceHandle) from its
+//!    [`ComponentContext`](weida_bridge::ComponentContext) and pushes the message into it.
 //! 2. The route's rules check the message for loops, size and conditions.
-//! 3. The route's [`Engine`](weida_bridge::Engine) queues it, and the destination's adapter takes
+//! 3. The route's [`Engine`](weida_bridge::Engine) queues it, and the destination's component takes
 //!    it from a [`SinkHandle`](weida_bridge::SinkHandle). A route between two other protocols does
 //!    not pass through weida.
-//! 4. The adapter reports the outcome. The engine retries the message, dead-letters it, or tells
+//! 4. The component reports the outcome. The engine retries the message, dead-letters it, or tells
 //!    the source to acknowledge it.
 
-pub mod adapters;
 pub mod admin;
-pub mod amqp;
-pub mod audit;
 pub mod cli;
 pub mod config;
-pub mod drain;
-pub mod fabric;
-pub mod grants;
-pub mod identity;
-pub mod kept;
-pub mod logging;
-pub mod logins;
-pub mod metrics;
-pub mod mqtt;
-pub mod nats;
-mod opened;
-mod place;
-pub mod route;
-pub mod sockets;
-pub mod state;
+pub mod persistence;
+pub mod process;
+pub mod registry;
 pub mod store;
-pub mod supervisor;
-pub mod traces;
-pub mod zmq;
+pub mod telemetry;
+pub mod topology;
+#[cfg(feature = "weida")]
+pub mod weida;

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
 use weida_gateway::config::passwd::{File, Scheme};
-use weida_gateway::config::{Input, Report, load};
+use weida_gateway::config::{Diagnostics, Input, load};
+use weida_gateway::registry;
 
 const BASE: &str = r##"
 [gateway]
@@ -33,26 +34,23 @@ fn codes(folder: &Path, text: &str) -> Vec<&'static str> {
     codes_of(&report(folder, text))
 }
 
-fn codes_of(report: &Report) -> Vec<&'static str> {
-    report
-        .findings()
-        .iter()
-        .map(|finding| finding.code)
-        .collect()
+fn codes_of(report: &Diagnostics) -> Vec<&'static str> {
+    report.entries().iter().map(|entry| entry.code).collect()
 }
 
 /// What this machine's memory has to say is left out.
-fn report(folder: &Path, text: &str) -> Report {
+fn report(folder: &Path, text: &str) -> Diagnostics {
     checked(folder, text, true)
 }
 
-fn checked(folder: &Path, text: &str, allow_overcommit: bool) -> Report {
+fn checked(folder: &Path, text: &str, allow_overcommit: bool) -> Diagnostics {
     let file = folder.join("gateway.toml");
     std::fs::write(&file, text).expect("the file can be written");
     match load(&Input {
         file,
         allow_overcommit,
-        ..Input::default()
+        environment: vec![("RABBIT_PASSWORD".into(), "guest".into())],
+        adapters: registry::adapters(),
     }) {
         Ok((_, report)) | Err(report) => report,
     }
@@ -202,11 +200,12 @@ fn an_inline_secret_is_a_warning_where_it_is_allowed_and_never_shown() {
         + "[admin]\ntoken = \"correct-horse-battery-staple\"\n";
     let report = report(folder.path(), &text);
     assert!(!report.has_errors());
-    assert_eq!(report.findings()[0].code, "W001");
+    assert_eq!(report.entries()[0].code, "W001");
     assert!(!(report.to_text(true) + &report.to_json()).contains("horse"));
     let file = folder.path().join("gateway.toml");
     let (config, _) = load(&Input {
         file,
+        adapters: registry::adapters(),
         ..Input::default()
     })
     .unwrap();
@@ -215,12 +214,12 @@ fn an_inline_secret_is_a_warning_where_it_is_allowed_and_never_shown() {
         "Debug of a configuration shows a secret"
     );
     assert_eq!(
-        config.admin.token.unwrap().reveal(),
+        config.admin.token.unwrap().expose(),
         "correct-horse-battery-staple"
     );
 }
 
-/// One odd line makes the whole password file refused. `[mqtt 9.1]`
+/// One odd line makes the whole password file refused.
 #[test]
 fn every_line_of_a_password_file_is_a_login() {
     let mut users = File::default();
@@ -271,7 +270,7 @@ fn every_line_of_a_password_file_is_a_login() {
     let not_text = [good.as_bytes(), b"\xff:x\n"].concat();
     assert_eq!(
         File::parse(&not_text).unwrap_err().to_string(),
-        "line 2: not UTF-8"
+        "line 2: invalid UTF-8"
     );
 }
 
@@ -294,7 +293,7 @@ fn a_password_listener_wants_a_good_private_file() {
     assert_eq!(codes(folder.path(), &text), ["E052"]);
 }
 
-/// A default is lowered to what open files allow; a spelled-out value above it is refused. `[reconciled R2]`
+/// A default is lowered to what open files allow; a spelled-out value above it is refused.
 #[test]
 fn r2_sessions_fit_into_the_open_files() {
     let folder = tempfile::tempdir().unwrap();
@@ -302,15 +301,15 @@ fn r2_sessions_fit_into_the_open_files() {
     let many = format!("{BASE}[limits]\nmax_sessions = 1000000\n");
     let found = report(folder.path(), &many);
     if found.has_errors() {
-        assert_eq!(found.findings()[0].code, "E070");
-        assert!(found.findings()[0].message.contains("open files"));
+        assert_eq!(found.entries()[0].code, "E070");
+        assert!(found.entries()[0].message.contains("open files"));
     }
     let over =
         BASE.replace("auth =", "max_sessions = 20\nauth =") + "[limits]\nmax_sessions = 10\n";
     assert_eq!(codes(folder.path(), &over), ["E070"]);
 }
 
-/// Bounds that were spelled out must fit the machine, unless somebody says otherwise. `[mqtt R10]`
+/// Bounds that were spelled out must fit the machine, unless somebody says otherwise.
 #[test]
 fn mqtt_r10_spelled_out_bounds_fit_the_memory() {
     let folder = tempfile::tempdir().unwrap();
@@ -322,6 +321,7 @@ fn mqtt_r10_spelled_out_bounds_fit_the_memory() {
         load(&Input {
             file,
             allow_overcommit: true,
+            adapters: registry::adapters(),
             ..Input::default()
         })
         .is_ok()
@@ -347,19 +347,23 @@ fn the_example_of_moving_from_mosquitto_is_good() {
     users.set("press-7", "s3cret", Scheme::default()).unwrap();
     users.save(&folder.path().join("passwd")).unwrap();
     let report = report(folder.path(), text);
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
+    assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
 #[test]
 fn the_first_configuration_of_readme_and_quick_start_has_no_findings() {
-    for name in ["../README.md", "../docs/quick-start.md"] {
+    for name in [
+        "../README.md",
+        "../docs/quick-start.md",
+        "../docs/configuration.md",
+    ] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let page = std::fs::read_to_string(page).unwrap();
         let (_, rest) = page.split_once("```toml\n").unwrap();
         let (text, _) = rest.split_once("```").unwrap();
         let folder = tempfile::tempdir().unwrap();
         let found = report(folder.path(), text);
-        assert!(found.findings().is_empty(), "{}", found.to_text(false));
+        assert!(found.entries().is_empty(), "{}", found.to_text(false));
     }
 }
 
@@ -412,7 +416,7 @@ fn the_example_of_the_chapter_on_amqp_is_good() {
         write_secret(&folder.path().join(name), "s3cret");
     }
     let report = report(folder.path(), &text);
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
+    assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
 /// And the one of the chapter on ZeroMQ.
@@ -442,7 +446,7 @@ subscribe = ["/ticks"]
 "#
     );
     let report = report(folder.path(), &text);
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
+    assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
 /// A revocation list is read before the start, and belongs to authorities.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida_gateway::config::{Config, Input, load};
-use weida_gateway::supervisor::{Exit, Started, start};
+use weida_gateway::process::{Exit, Started, start};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -52,9 +52,10 @@ bind = "127.0.0.1:0"
         file,
         environment: Vec::new(),
         allow_overcommit: true,
+        adapters: weida_gateway::registry::adapters(),
     };
     load(&input)
-        .unwrap_or_else(|report| panic!("{:#?}", report.findings()))
+        .unwrap_or_else(|report| panic!("{}", report.to_text(false)))
         .0
 }
 
@@ -154,8 +155,9 @@ async fn gateway_7_4_files_are_looked_at_every_minute() {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
+        adapters: weida_gateway::registry::adapters(),
     };
-    let config = load(&input).unwrap_or_else(|report| panic!("{:#?}", report.findings()));
+    let config = load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
     let stop = CancellationToken::new();
     let (told, hears) = oneshot::channel::<Started>();
     let running = start(config.0, stop.clone(), |started| {

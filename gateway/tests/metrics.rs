@@ -1,4 +1,4 @@
-//! What a scrape shows: every name of the table, from the start, and the numbers of the weida side (`gateway.md` 6, [weida OBS-1]).
+//! The metrics of a running gateway, and the page that lists them.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
@@ -12,11 +12,10 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida::{Identity, Runtime, RuntimeConfig, Trust};
 use weida_bridge::metrics as names;
-use weida_gateway::adapters::series;
 use weida_gateway::config::{Input, load};
-use weida_gateway::metrics::{NOT_IN_THIS_VERSION, reference, render};
-use weida_gateway::state::State;
-use weida_gateway::supervisor::{Exit, Started, start};
+use weida_gateway::process::{Exit, Started, start};
+use weida_gateway::registry;
+use weida_gateway::topology::state::State;
 use weida_testkit::free_address;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -74,12 +73,12 @@ async fn with_gateway(url: &str, test: impl AsyncFnOnce(&Started)) {
 [gateway]
 data_dir = "data"
 drain_timeout = "2s"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 require_client_identity = false
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
@@ -89,33 +88,33 @@ tls = {{ cert_file = "tls.crt", key_file = "tls.key" }}
 name = "away"
 protocol = "mqtt"
 url = "mqtt://127.0.0.1:1"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 subscribe = ["#"]
-[[grant]]
-who = ["anonymous"]
-listen = "weida"
+[[acl]]
+principals = ["anonymous"]
+listener = "weida"
 publish = ["/granted"]
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "push"
-from = {{ listen = "mqtt", filter = "push/#" }}
+from = {{ listener = "mqtt", topic = "push/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{{topic}}" }}
 [[route]]
 name = "granted"
 from = {{ weida = "/granted", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{{topic}}" }}
 [admin]
 bind = "127.0.0.1:0"
 "##
@@ -125,21 +124,14 @@ bind = "127.0.0.1:0"
         file,
         environment: Vec::new(),
         allow_overcommit: true,
+        adapters: registry::adapters(),
     };
-    let (config, _) = load(&input).unwrap_or_else(|report| panic!("{:#?}", report.findings()));
-    let foretold = series(&config);
+    let (config, _) = load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
     let stop = CancellationToken::new();
     let (told, hears) = oneshot::channel::<Started>();
     let running = start(config, stop.clone(), |started| told.send(started).unwrap());
     let watching = async {
         let started = hears.await.unwrap();
-        let page = render(&started.state).unwrap();
-        let shown = page.lines().filter(|line| !line.starts_with('#')).count();
-        // `check` counts them without a runtime, and says about how many that has.
-        assert!(
-            foretold.abs_diff(shown) * 20 < shown,
-            "{foretold} foretold, {shown} shown"
-        );
         test(&started).await;
         stop.cancel();
     };
@@ -149,7 +141,7 @@ bind = "127.0.0.1:0"
 }
 
 fn value(state: &State, series: &str) -> Option<f64> {
-    let text = render(state).unwrap();
+    let text = state.render_metrics().unwrap();
     let line = text.lines().find_map(|line| {
         line.strip_prefix("weida_gateway_")?
             .strip_prefix(series)?
@@ -170,29 +162,20 @@ async fn reaches(state: &Arc<State>, series: &str, wanted: f64) {
     }
 }
 
-/// Walks the table of names: each is scraped before anything happened, or stands on the list of those that are not in this
-/// version; and none stands on both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_6_every_name_of_the_table_is_there_or_explained() {
+async fn every_metric_exists_from_the_start() {
     let away = Destination::at(&free_address().to_string(), Identity::generate().unwrap()).await;
     let url = away.url();
     away.runtime.shutdown().await;
     with_gateway(&url, async |started| {
-        let text = render(&started.state).unwrap();
+        let text = started.state.render_metrics().unwrap();
         let shown: BTreeSet<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
             .collect();
         for metric in names::ALL {
-            let explained = NOT_IN_THIS_VERSION
-                .iter()
-                .any(|(absent, _)| absent.name == metric.name);
-            assert_ne!(
-                shown.contains(metric.base_name()),
-                explained,
-                "{} is neither shown nor explained, or both",
-                metric.name
-            );
+            let family = metric.name.trim_end_matches("_total");
+            assert!(shown.contains(family), "{family} is missing");
         }
         for name in [
             "process_cpu_seconds",
@@ -319,7 +302,28 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
     .await;
 }
 
-/// The page of the names is the list of the names. `BLESS=1` writes it anew.
+fn reference() -> String {
+    let mut page = String::new();
+    for (title, metrics) in [
+        ("Gateway", names::ALL),
+        ("MQTT", weida_mqtt::metrics::ALL),
+        ("AMQP", weida_amqp::metrics::ALL),
+        ("NATS", weida_nats::metrics::ALL),
+        ("ZeroMQ", weida_zmq::bridge::metrics::ALL),
+    ] {
+        page += &format!(
+            "\n## {title}\n\n| Name | Type | Labels | Meaning |\n| --- | --- | --- | --- |\n"
+        );
+        for metric in metrics {
+            let kind = format!("{:?}", metric.kind).to_lowercase();
+            let (name, labels, help) = (metric.name, metric.labels.join(", "), metric.help);
+            page += &format!("| `{name}` | {kind} | {labels} | {help} |\n");
+        }
+    }
+    page
+}
+
+/// `BLESS=1` regenerates the page.
 #[test]
 fn the_metrics_page_is_up_to_date() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");

@@ -363,7 +363,7 @@ async fn demo_with_short_timeouts(folder: &Path) -> (Gateway, Api) {
     std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
         .expect("the mode is set");
     let mqtt = "protocol = \"mqtt\"";
-    let next = "[[listen]]\nname = \"zmq\"";
+    let next = "[[listener]]\nname = \"zmq\"";
     edit(
         folder,
         &[

@@ -1,15 +1,13 @@
-//! The AMQP adapter of the weida gateway.
+//! The AMQP adapters of the weida gateway.
 //!
-//! | Module | Feature | Provides |
+//! | Module | Table | Provides |
 //! | --- | --- | --- |
-//! | [`amqp091`] | `amqp091` | an AMQP 0-9-1 client for RabbitMQ |
-//! | [`amqp10::client`] | `amqp10` | a client for AMQP 1.0 brokers; enables the other two features |
-//! | [`amqp10`] | `amqp10-listen` | a listener for AMQP 1.0 clients |
-//! | [`metrics`] | | counters and gauges |
+//! | [`amqp091`] | `[[broker]]` | an AMQP 0-9-1 client for RabbitMQ |
+//! | [`amqp10::client`] | `[[broker]]` | a client for AMQP 1.0 brokers |
+//! | [`amqp10`] | `[[listener]]` | a listener for AMQP 1.0 clients |
 //!
-//! All features are enabled by default. The adapter exchanges messages with the gateway through the
-//! [`weida_bridge::Fabric`] trait. See `docs/protocols/amqp.md` in the repository for delivery
-//! guarantees and limitations.
+//! The gateway uses them through [`adapters`]. See `docs/protocols/amqp.md` in the repository for
+//! delivery guarantees and limitations.
 //!
 //! # Example
 //!
@@ -17,32 +15,48 @@
 //! after the route reports its outcome.
 //!
 //! ```no_run
-//! # use std::sync::Arc;
-//! # use weida_bridge::{Fabric, Route};
-//! # #[cfg(feature = "amqp091")]
-//! # async fn demo(route: Route, fabric: Arc<dyn Fabric>, stop: tokio_util::sync::CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
+//! # use tokio_util::sync::CancellationToken;
+//! # use weida_bridge::{ComponentContext, Route};
+//! # async fn demo(route: Route, cx: ComponentContext, stop: CancellationToken)
+//! # -> Result<(), Box<dyn std::error::Error>> {
 //! use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig, QueueSource};
 //!
+//! let url = weida_amqp::URLS.parse("amqp://127.0.0.1")?;
 //! let config = ConnectorConfig {
-//!     brokers: vec![Broker::new("rabbit", "amqp://127.0.0.1".parse()?)],
-//!     sources: vec![QueueSource::new(route, "rabbit", "orders")],
-//!     ..ConnectorConfig::default()
+//!     broker: Broker::new("rabbit", url),
+//!     sources: vec![QueueSource::new(route, "orders")],
+//!     sinks: Vec::new(),
+//!     drain_timeout: std::time::Duration::from_secs(5),
 //! };
-//! Connector::new(config, fabric)?.run(stop).await?;
+//! Connector::new(config, &cx)?.run(stop).await?;
 //! # Ok(()) }
 //! ```
 
-#[cfg(feature = "amqp091")]
 pub mod amqp091;
-#[cfg(feature = "amqp10-listen")]
 pub mod amqp10;
 mod bridge;
+mod broker;
+mod check;
 mod error;
 pub mod metrics;
-mod tls;
+mod setup;
+
+use weida_bridge::adapter::AnyAdapter;
 
 pub use bridge::{AMQP, reserved_routing_keys};
-pub use error::{BindError, RunError, TlsError};
+pub use broker::{Broker, BrokerHandle, Durability, URLS};
+pub use error::RunError;
+
+/// Returns the adapters of this crate. The first one serves `amqp://` and `amqps://` URLs unless a
+/// broker sets `protocol`.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![
+        AnyAdapter::new::<amqp091::Amqp091Broker>(),
+        AnyAdapter::new::<amqp10::client::Amqp10Broker>(),
+        AnyAdapter::new::<amqp10::Amqp10Listener>(),
+    ]
+}
 
 /// The examples of the README run as tests.
 #[cfg(doctest)]

@@ -1,140 +1,181 @@
-//! What is counted: atomics that connections write and the gateway reads, and the form in which it reads them. [gateway 6]
+//! The metrics of AMQP brokers and listeners.
 //!
-//! Labels come from closed enums and from the configuration, never from a client or a broker.
+//! A metric without declared labels has either `broker` or `listener`.
 
-use std::borrow::Cow;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use weida_bridge::metrics::PREFIX;
+use tokio::time::Instant;
+use weida_bridge::metrics::{Counter, Gauge};
+use weida_bridge::status::BrokerStatus;
+use weida_bridge::{ComponentContext, RouteId};
 
-/// A number that only grows, or a gauge; relaxed because nothing is ordered by it.
+weida_bridge::metrics! {
+    PREFETCH_USED: Gauge "amqp_prefetch_used" ["broker"] "Deliveries from the broker that are not settled yet.";
+    BLOCKED_SECONDS: Counter "amqp_blocked_seconds_total" ["broker"] "Time for which the broker has blocked publishing.";
+    SETTLE_STALE: Counter "amqp_settle_stale_total" ["broker"] "Deliveries whose connection ended before they were settled. The broker delivers them again.";
+    NACKED: Counter "amqp_nacked_total" ["broker"] "Deliveries that were rejected or returned to their queue.";
+    CONSUMER_CANCELLED: Counter "amqp_consumer_cancelled_total" ["broker"] "Consumers that the broker ended, for example because their queue was deleted.";
+    UNROUTABLE: Counter "amqp_unroutable_total" ["broker"] "Published messages that reached no queue.";
+    REPUBLISHED: Counter "amqp_republished_total" ["broker"] "Messages that were published again after an unconfirmed attempt.";
+    DEAD_LETTERED: Counter "amqp_dead_lettered_total" ["broker"] "Deliveries that their route dead-lettered.";
+    RECEIVED: Counter "amqp_received_total" ["listener"] "Messages received from clients.";
+    SENT: Counter "amqp_sent_total" ["listener"] "Messages sent to clients.";
+    RELEASED: Counter "amqp_released_total" ["listener"] "Messages released to the client that sent them.";
+    RETURNED: Counter "amqp_returned_total" ["listener"] "Messages that a client returned, and that go to another one.";
+    COPIES_DROPPED: Counter "amqp_copies_dropped_total" ["listener"] "Fan-out copies dropped because a client was too slow.";
+    REPLY_ORPHAN: Counter "amqp_reply_orphan_total" [] "Replies that matched no pending request, by `broker` or `listener`.";
+    REPLY_UNDELIVERABLE: Counter "amqp_reply_undeliverable_total" [] "Replies whose requester was gone, by `broker` or `listener`.";
+    RESERVED_META_REMOVED: Counter "amqp_reserved_meta_removed_total" [] "Headers removed because their names are reserved, by `broker` or `listener`.";
+    META_LEFT_OUT: Counter "amqp_meta_left_out_total" [] "Properties and headers that could not be converted, by `broker` or `listener`.";
+}
+
+/// The status and metrics of one broker. All of its connections and routes share them.
+#[derive(Debug)]
+pub struct BrokerMetrics {
+    /// The state of the connections, and the metrics that all brokers have.
+    pub status: BrokerStatus,
+    /// See [`PREFETCH_USED`].
+    pub prefetch_used: Gauge,
+    /// See [`SETTLE_STALE`].
+    pub settle_stale: Counter,
+    /// See [`NACKED`].
+    pub nacked: Counter,
+    /// See [`CONSUMER_CANCELLED`].
+    pub consumer_cancelled: Counter,
+    /// See [`UNROUTABLE`].
+    pub unroutable: Counter,
+    /// See [`REPUBLISHED`].
+    pub republished: Counter,
+    /// See [`REPLY_ORPHAN`].
+    pub reply_orphan: Counter,
+    /// See [`REPLY_UNDELIVERABLE`].
+    pub reply_undeliverable: Counter,
+    /// See [`DEAD_LETTERED`].
+    pub dead_lettered: Counter,
+    /// See [`RESERVED_META_REMOVED`].
+    pub reserved_meta_removed: Counter,
+    /// See [`META_LEFT_OUT`].
+    pub meta_left_out: Counter,
+    blocked_seconds: Counter,
+    blocked: Mutex<BlockedTime>,
+    problems: Mutex<BTreeMap<RouteId, Box<str>>>,
+}
+
 #[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub(crate) fn add(&self, count: u64) {
-        if count > 0 {
-            self.0.fetch_add(count, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn sub(&self, count: u64) {
-        if count > 0 {
-            self.0.fetch_sub(count, Ordering::Relaxed);
-        }
-    }
-
-    /// The value now.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
+struct BlockedTime {
+    /// The time, less than a second, that the counter does not include yet.
+    uncounted: Duration,
+    since: Option<Instant>,
 }
 
-/// A series value with its labels.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sample {
-    /// Full name.
-    pub name: Cow<'static, str>,
-    /// Counter or gauge.
-    pub kind: Kind,
-    /// Label keys and values; the first names the listener or the broker.
-    pub labels: Vec<(&'static str, Cow<'static, str>)>,
-    /// The value.
-    pub value: u64,
-}
-
-/// What a value means when it is read twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// It only grows.
-    Counter,
-    /// It goes up and down.
-    Gauge,
-}
-
-/// Collects the series of one listener or broker.
-pub(crate) struct Samples<'a> {
-    owner: (&'static str, &'a str),
-    samples: Vec<Sample>,
-}
-
-impl<'a> Samples<'a> {
-    /// `owner` is the label that every series gets.
-    pub(crate) fn new(owner: (&'static str, &'a str)) -> Self {
+impl BrokerMetrics {
+    pub(crate) fn new(broker: &str, cx: &ComponentContext) -> Self {
+        let scope = cx.metrics.with_label("broker", broker);
         Self {
-            owner,
-            samples: Vec::with_capacity(64),
+            status: cx.status.clone(),
+            prefetch_used: scope.gauge(&PREFETCH_USED),
+            settle_stale: scope.counter(&SETTLE_STALE),
+            nacked: scope.counter(&NACKED),
+            consumer_cancelled: scope.counter(&CONSUMER_CANCELLED),
+            unroutable: scope.counter(&UNROUTABLE),
+            republished: scope.counter(&REPUBLISHED),
+            reply_orphan: scope.counter(&REPLY_ORPHAN),
+            reply_undeliverable: scope.counter(&REPLY_UNDELIVERABLE),
+            dead_lettered: scope.counter(&DEAD_LETTERED),
+            reserved_meta_removed: scope.counter(&RESERVED_META_REMOVED),
+            meta_left_out: scope.counter(&META_LEFT_OUT),
+            blocked_seconds: scope.counter(&BLOCKED_SECONDS),
+            blocked: Mutex::default(),
+            problems: Mutex::default(),
         }
     }
 
-    /// A general series, named by `weida-bridge`.
-    pub(crate) fn counter(
-        &mut self,
-        name: &'static str,
-        counter: &Counter,
-        labels: &[(&'static str, &'static str)],
-    ) {
-        self.push(name.into(), Kind::Counter, counter.get(), labels);
+    /// Returns the error that keeps a route from running.
+    #[must_use]
+    pub fn problem(&self, route: &RouteId) -> Option<Box<str>> {
+        lock(&self.problems).get(route).cloned()
     }
 
-    pub(crate) fn gauge(&mut self, name: &'static str, value: u64) {
-        self.push(name.into(), Kind::Gauge, value, &[]);
+    /// Records why a route does not run. Returns whether that has changed, so it is logged once.
+    pub(crate) fn set_problem(&self, route: &RouteId, problem: Option<&str>) -> bool {
+        let mut problems = lock(&self.problems);
+        let previous = match problem {
+            Some(problem) => problems.insert(route.clone(), problem.into()),
+            None => problems.remove(route),
+        };
+        previous.as_deref() != problem
     }
 
-    /// A series that only AMQP has; the `amqp_` names are spelled where they are written, behind the general prefix.
-    pub(crate) fn amqp(
-        &mut self,
-        name: &str,
-        kind: Kind,
-        value: u64,
-        labels: &[(&'static str, &'static str)],
-    ) {
-        self.push(format!("{PREFIX}amqp_{name}").into(), kind, value, labels);
+    /// Clears what an aborted predecessor may have left in the gauges.
+    pub(crate) fn reset_gauges(&self) {
+        self.prefetch_used.set(0);
+        self.status.in_flight().set(0);
     }
 
-    pub(crate) fn into_vec(self) -> Vec<Sample> {
-        self.samples
+    pub(crate) fn set_blocked(&self, is_blocked: bool, now: Instant) {
+        self.refresh(now);
+        lock(&self.blocked).since = is_blocked.then_some(now);
     }
 
-    fn push(
-        &mut self,
-        name: Cow<'static, str>,
-        kind: Kind,
-        value: u64,
-        labels: &[(&'static str, &'static str)],
-    ) {
-        let owner = (self.owner.0, Cow::Owned(self.owner.1.to_owned()));
-        let more = labels.iter().map(|(key, it)| (*key, Cow::Borrowed(*it)));
-        self.samples.push(Sample {
-            name,
-            kind,
-            labels: std::iter::once(owner).chain(more).collect(),
-            value,
-        });
-    }
-}
-
-/// Declares a closed label: variants, texts and index cannot drift apart.
-macro_rules! labels {
-    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
-        $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum $name { $($(#[$each])* $variant),+ }
-
-        impl $name {
-            /// Every value.
-            pub const ALL: &'static [Self] = &[$(Self::$variant),+];
-
-            /// The label as metrics and logs spell it.
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $text),+ }
-            }
-
-            pub(crate) const fn index(self) -> usize {
-                self as usize
-            }
+    /// Counts the time for which the broker has been blocked up to `now`.
+    pub(crate) fn refresh(&self, now: Instant) {
+        let blocked = &mut *lock(&self.blocked);
+        if let Some(since) = &mut blocked.since {
+            let total = blocked.uncounted + now.saturating_duration_since(*since);
+            self.blocked_seconds.inc_by(total.as_secs());
+            blocked.uncounted = Duration::new(0, total.subsec_nanos());
+            *since = now;
         }
-    };
+    }
 }
 
-pub(crate) use labels;
+/// Adds to a counter that is shared between tasks. Zero does not touch its cache line.
+pub(crate) fn add(counter: &Counter, count: impl Into<u64>) {
+    let count = count.into();
+    if count > 0 {
+        counter.inc_by(count);
+    }
+}
+
+/// Converts a number of messages to the value of a gauge.
+pub(crate) fn gauge_value(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::MemoryFabric;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn blocked_time_adds_up() {
+        let now = Instant::now();
+        let at = |millis| now + Duration::from_millis(millis);
+        let metrics = BrokerMetrics::new("rabbit", &MemoryFabric::new().context());
+        metrics.set_blocked(true, at(1000));
+        metrics.set_blocked(true, at(2000));
+        metrics.refresh(at(4000));
+        assert_eq!(metrics.blocked_seconds.get(), 3);
+        metrics.set_blocked(false, at(4500));
+        metrics.set_blocked(true, at(10_000));
+        metrics.refresh(at(10_500));
+        assert_eq!(metrics.blocked_seconds.get(), 4);
+    }
+
+    #[tokio::test]
+    async fn repeated_problem_is_not_a_change() {
+        let metrics = BrokerMetrics::new("rabbit", &MemoryFabric::new().context());
+        let route = RouteId::new("orders");
+        assert!(metrics.set_problem(&route, Some("no queue")));
+        assert!(!metrics.set_problem(&route, Some("no queue")));
+        assert_eq!(metrics.problem(&route).as_deref(), Some("no queue"));
+        assert!(metrics.set_problem(&route, None) && metrics.problem(&route).is_none());
+    }
+}

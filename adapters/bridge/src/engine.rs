@@ -49,7 +49,7 @@ pub use self::store::{
 };
 use crate::body::{StreamedBytes, Streaming};
 use crate::envelope::Envelope;
-use crate::metrics::{BreakerState, Histogram};
+use crate::metrics::{BreakerState, LatencyCounts};
 use crate::outcome::{Outcome, Reason};
 use crate::route::RouteId;
 use crate::sink::{Delivery, SinkHandle};
@@ -348,13 +348,13 @@ impl Engine {
 
     /// Returns the times from receiving a message to acknowledging it.
     #[must_use]
-    pub fn latency(&self) -> Histogram {
+    pub fn latency(&self) -> LatencyCounts {
         self.lock().core.histograms()[0].clone()
     }
 
     /// Returns the times that the sink took to complete a delivery.
     #[must_use]
-    pub fn attempt_time(&self) -> Histogram {
+    pub fn attempt_time(&self) -> LatencyCounts {
         self.lock().core.histograms()[1].clone()
     }
 

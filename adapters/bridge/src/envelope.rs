@@ -237,7 +237,7 @@ impl fmt::Debug for Principal {
 // === impl Via ===
 
 /// Id of a gateway in the loop mark: the first 8 bytes of its fingerprint.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GatewayId(pub [u8; 8]);
 
 impl From<[u8; 8]> for GatewayId {

@@ -1,5 +1,6 @@
 //! The interface through which an adapter reaches the gateway.
 
+use std::any::Any;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -7,9 +8,7 @@ use std::pin::Pin;
 use weida_core::Filter;
 
 use crate::outcome::Refusal;
-use crate::pressure::Pressure;
 use crate::refused::TurnedAway;
-use crate::roster::Roster;
 use crate::route::RouteId;
 use crate::sink::SinkHandle;
 use crate::source::SourceHandle;
@@ -17,8 +16,9 @@ use crate::source::SourceHandle;
 /// A boxed future.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// An adapter's view of the gateway. Tests use `MemoryFabric`.
-pub trait Fabric: Send + Sync + fmt::Debug + 'static {
+/// The routes of one configuration. Adapters reach them through
+/// [`ComponentContext`](crate::ComponentContext).
+pub trait Fabric: Any + Send + Sync + fmt::Debug {
     /// Returns a handle that feeds messages into a route.
     ///
     /// # Errors
@@ -34,16 +34,6 @@ pub trait Fabric: Send + Sync + fmt::Debug + 'static {
     /// Records a rejected client operation so that it appears in the admin API.
     fn turned_away(&self, refused: &TurnedAway) {
         let _: &TurnedAway = refused;
-    }
-
-    /// Returns the process's memory pressure.
-    fn pressure(&self) -> Pressure {
-        Pressure::default()
-    }
-
-    /// Returns the registry of connected clients, for listeners without a session table.
-    fn roster(&self) -> Roster {
-        Roster::default()
     }
 
     /// Returns false if the route publishes to weida and has no subscribers. A source that

@@ -14,11 +14,11 @@
 //! | Routes | [`route`], [`engine`], [`source`], [`sink`] |
 //! | Topic mapping and templates | [`names`] |
 //! | Delivery results | [`outcome`], [`no_answer`] |
-//! | Interface to the gateway | [`fabric`]; `memory` for tests |
+//! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
 //! | Sessions and persistence | [`session`], [`store`] |
 //! | Resource limits | [`limits`], [`pressure`], [`newcomers`] |
 //! | Tasks and reconnects | [`scope`], [`backoff`] |
-//! | Metric names | [`metrics`] |
+//! | Metric names | [`metrics`](mod@metrics) |
 //!
 //! # Example
 //!
@@ -46,9 +46,12 @@
 //! # }
 //! ```
 
+pub mod adapter;
+pub mod auth;
 pub mod backoff;
 pub mod body;
 pub mod claim;
+pub mod config;
 pub mod engine;
 pub mod envelope;
 pub mod fabric;
@@ -71,9 +74,11 @@ pub mod scope;
 pub mod session;
 pub mod sink;
 pub mod source;
+pub mod status;
 pub mod store;
 pub mod topic;
 
+pub use adapter::{Adapter, Component, ComponentContext};
 pub use backoff::{Backoff, Reconnect};
 pub use claim::Claim;
 pub use engine::{ConnectionState, Counters, Engine};
@@ -93,7 +98,8 @@ pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 pub use pressure::Pressure;
 pub use refused::TurnedAway;
 pub use route::{
-    AckOn, DeliveryClass, MetaNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route, RouteId,
+    AckOn, DeliveryClass, MetaNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route,
+    RouteId, TopicMapping,
 };
 pub use scope::{Finished, Scope};
 pub use session::SessionKey;

@@ -13,12 +13,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
 
+use crate::adapter::{ComponentContext, Process};
 use crate::engine::{
     ConnectionState, Counters, DeadLetter, DeadLetterTarget, End, Ends, Engine, RouteSettings,
     RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
 use crate::envelope::Envelope;
 use crate::fabric::{BoxFuture, Fabric, FabricError};
+use crate::metrics::MetricsScope;
 use crate::outcome::{DropCause, Outcome, Refusal};
 use crate::route::RouteId;
 use crate::sink::{Completer, DeliveryId, SinkHandle};
@@ -29,6 +31,8 @@ use crate::source::SourceHandle;
 pub struct MemoryFabric {
     routes: Arc<Mutex<Routes>>,
     store: Arc<MemoryRouteStore>,
+    process: Arc<Process>,
+    metrics: MetricsScope,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +54,17 @@ impl MemoryFabric {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns a context with these routes. All contexts of one fabric share their metrics, memory
+    /// pressure and client registry.
+    #[must_use]
+    pub fn context(&self) -> ComponentContext {
+        ComponentContext {
+            process: Arc::clone(&self.process),
+            metrics: self.metrics.clone(),
+            ..ComponentContext::new(Arc::new(self.clone()))
+        }
     }
 
     /// Adds a route whose ends are both free, with a spool in memory.

@@ -11,7 +11,7 @@
 //! writes each reserved byte as `%HH`; reading takes one `25` away, or gives the byte. All else stays as it is, so `100%`
 //! and `%41` are ordinary text.
 //!
-//! [`WEIDA`] is the only space named here; every adapter brings its own as a constant.
+//! [`syntax`] has the spaces of the built-in adapters.
 
 use std::fmt;
 
@@ -19,6 +19,7 @@ use crate::outcome::DropCause;
 
 mod cover;
 mod reserved;
+pub mod syntax;
 mod template;
 
 pub use cover::{Cover, Obligation};
@@ -60,6 +61,7 @@ pub struct Space {
     spell_empty: bool,
     empty_filter_is_all: bool,
     wildcards_alone: bool,
+    wildcards_skip_dollar: bool,
     max_bytes: usize,
 }
 
@@ -85,6 +87,7 @@ impl Space {
             spell_empty: false,
             empty_filter_is_all: false,
             wildcards_alone: false,
+            wildcards_skip_dollar: false,
             max_bytes: usize::MAX,
         }
     }
@@ -101,6 +104,23 @@ impl Space {
     pub const fn rest(mut self, wildcard: &'static str) -> Self {
         self.rest = Some(wildcard);
         self
+    }
+
+    /// Keeps a leading wildcard from subscribing to names that start with `$` (`[MQTT-4.7.2-1]`).
+    #[must_use]
+    pub const fn wildcards_skip_dollar(mut self) -> Self {
+        self.wildcards_skip_dollar = true;
+        self
+    }
+
+    /// Returns whether a subscriber to `filter` receives `name`.
+    #[must_use]
+    pub fn subscribes(&self, filter: &str, name: &str) -> bool {
+        let first = filter.split(self.separator()).next();
+        let is_hidden = self.wildcards_skip_dollar
+            && name.starts_with('$')
+            && self.wildcards().contains(&first);
+        !is_hidden && self.matches(filter, name)
     }
 
     /// The rest wildcard of this space wants at least one segment.

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::envelope::Envelope;
@@ -62,14 +64,15 @@ pub struct Route {
     pub ack_on: AckOn,
     /// The topic syntax of the source.
     pub source_syntax: &'static Space,
-    /// The source's filter, in its syntax. `{1}` and `{rest}` refer to its wildcards.
-    pub filter: String,
+    /// The source's filters, in its syntax. `{1}` and `{rest}` refer to the wildcards of the first
+    /// one that matches a message.
+    pub filters: Vec<String>,
     /// The template for a message's name at the destination.
     pub topic: Template,
     /// The tenant that owns the route.
     pub tenant: Option<Arc<str>>,
-    /// Whether MQTT topics map to the other end's names the way nats-server maps them.
-    pub nats_names: bool,
+    /// How MQTT topics map to the other end's names.
+    pub topic_mapping: TopicMapping,
     /// Whether the sender's login and client ID travel as headers.
     pub labels: bool,
     /// What happens to a retained message.
@@ -80,6 +83,17 @@ pub struct Route {
     pub timeout: Option<Duration>,
     /// What the route can lose by its configuration, for display.
     pub loss: Vec<NamedLoss>,
+}
+
+/// How MQTT topics map to the names of another protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TopicMapping {
+    /// Levels map one to one, and reserved characters are percent-encoded.
+    #[default]
+    Reversible,
+    /// The mapping of the MQTT listener in nats-server.
+    NatsServer,
 }
 
 /// A message that has no valid name at the destination.
@@ -102,10 +116,10 @@ impl Route {
             delivery: DeliveryClass::AtLeastOnce,
             ack_on: AckOn::Receipt,
             source_syntax: &WEIDA,
-            filter: "#".to_owned(),
+            filters: vec!["#".to_owned()],
             topic,
             tenant: None,
-            nats_names: false,
+            topic_mapping: TopicMapping::Reversible,
             labels: false,
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
@@ -182,18 +196,22 @@ impl Route {
     ) -> Result<T, NameError> {
         let topic = &envelope.topic;
         let (mut syntax, mut name) = (topic.syntax(), Cow::Borrowed(topic.as_str()));
-        if self.nats_names && !topic.is_mapped() {
+        if self.topic_mapping == TopicMapping::NatsServer && !topic.is_mapped() {
             name = Cow::Owned(nats_server_name(topic, self.source_syntax)?);
             syntax = &WEIDA;
         }
         // A stored message may predate an edit of the route's source.
-        let filter = if syntax == self.source_syntax {
-            Cow::Borrowed(self.filter.as_str())
-        } else {
-            let translated = self.source_syntax.filter_to(syntax, &self.filter);
+        let mut filters = self.filters.iter().map(|filter| {
+            if syntax == self.source_syntax {
+                return Cow::Borrowed(filter.as_str());
+            }
+            let translated = self.source_syntax.filter_to(syntax, filter);
             let all = || syntax.wildcards()[1].unwrap_or_default().to_owned();
             Cow::Owned(translated.unwrap_or_else(|_| all()))
-        };
+        });
+        let last = filters.next_back().unwrap_or_default();
+        let filter = filters.find(|filter| syntax.matches(filter, &name));
+        let filter = filter.unwrap_or(last);
         let syntax = syntax.unbounded();
         let captures = Captures::new(&syntax, &filter, &name)
             .meta(&envelope.meta)
@@ -275,7 +293,8 @@ impl<'a> FromIterator<&'a str> for MetaNames {
 }
 
 /// The weida side of a route. The first three are destinations, the last three sources.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum Pattern {
     /// To the subscribers of a path bound here.
     Publish,
@@ -292,7 +311,8 @@ pub enum Pattern {
 }
 
 /// What a route promises when something breaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum DeliveryClass {
     /// A message may be lost, never repeated by us.
     AtMostOnce,
@@ -304,7 +324,8 @@ pub enum DeliveryClass {
 ///
 /// The five levels are ordered as [`Level`] is; `Reply` stands beside them and implies `Receipt` only, so this type
 /// has no order of its own. [`Outcome::satisfies`](crate::Outcome::satisfies) is the comparison.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum AckOn {
     /// Bytes were handed to the transport, or a fan-out to its queues.
     Sent,
@@ -336,7 +357,8 @@ impl AckOn {
 }
 
 /// What a route does with a message that its source marked as retained.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum RetainPolicy {
     /// The mark crosses.
     #[default]
@@ -462,7 +484,7 @@ mod tests {
     fn route(from: &'static Space, filter: &str, template: &str, to: &Space) -> Route {
         Route {
             source_syntax: from,
-            filter: filter.to_owned(),
+            filters: vec![filter.to_owned()],
             ..Route::new("r".into(), Template::parse(template, to).unwrap())
         }
     }
@@ -489,7 +511,8 @@ mod tests {
     fn nats_server_mapping_round_trips() {
         let mut out = route(&MQTT, "#", "{topic}", &WEIDA);
         let mut back = route(&WEIDA, "#", "{topic}", &MQTT);
-        (out.nats_names, back.nats_names) = (true, true);
+        out.topic_mapping = TopicMapping::NatsServer;
+        back.topic_mapping = TopicMapping::NatsServer;
         for (mqtt, nats) in [
             ("foo/bar", "foo.bar"),
             ("/foo/bar", "/.foo.bar"),

@@ -25,14 +25,12 @@ use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     ConnectionState, Fabric, MemoryFabric, Outcome, Route, RouteId, SinkHandle, Template, WEIDA,
 };
-use weida_mqtt::MqttAdapter;
+use weida_mqtt::MqttServer;
 use weida_mqtt::codec::{
     ClientId, Connect, Encoder, Packet, PacketId, Publish, QoS, Subscribe, SubscribeOptions,
     SubscribeProperties, TopicFilter, TopicName, Version,
 };
-use weida_mqtt::config::{
-    AuthMethod, Config, Grant, GrantFilter, IngressRoute, ListenerConfig, Who,
-};
+use weida_mqtt::config::{AuthMethod, Config, Grant, GrantFilter, IngressRoute, Listener};
 
 const MESSAGES: u64 = 20_000;
 const WINDOW: u64 = 60;
@@ -51,11 +49,14 @@ async fn discard(mut sink: SinkHandle) {
 }
 
 async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr {
-    let mut listener = ListenerConfig::new("mqtt", "127.0.0.1:0".parse().unwrap());
-    listener.auth = vec![AuthMethod::Anonymous];
+    let listener = Listener::new(
+        "mqtt",
+        "127.0.0.1:0".parse().unwrap(),
+        AuthMethod::Anonymous,
+    );
     let everything = vec![GrantFilter::parse("#").unwrap()];
     let grant = Grant {
-        who: vec![Who::new("anonymous")],
+        principals: vec!["anonymous".parse().unwrap()],
         publish: everything.clone(),
         subscribe: everything,
         ..Grant::default()
@@ -69,18 +70,16 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         stopped.run_until_cancelled(discard(sink)).await;
     });
     let filter = TopicFilter::parse("weida/#").unwrap();
-    let mut config = Config {
+    let config = Config {
         listeners: vec![listener],
         grants: vec![grant],
         ingress: vec![IngressRoute::new(route, "mqtt", filter)],
         ..Config::default()
     };
-    config.limits.per_ip_exempt_loopback = true;
-    let adapter = MqttAdapter::new(config, Arc::new(fabric)).unwrap();
-    let bound = adapter.bind().await.unwrap();
-    let addr = bound.local_addrs()[0].at.ip().unwrap();
+    let (server, task) = MqttServer::new(&config, &fabric.context()).await.unwrap();
+    let addr = server.addresses()[0].1.ip().unwrap();
     let stop = stop.clone();
-    tasks.spawn(async move { drop(bound.run(stop).await) });
+    tasks.spawn(async move { drop(task.run(stop).await) });
     addr
 }
 

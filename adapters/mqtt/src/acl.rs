@@ -1,16 +1,18 @@
 //! What one authenticated client may do: the grant that decides, expanded for its connection.
 //! [mqtt 9.2]
 //!
-//! Default deny. The first grant whose `who` and `listen` match decides alone; nothing is added
+//! Default deny. The first grant whose `principals` and `listener` match decides alone; nothing is added
 //! from a later one.
 
 mod answers;
 
 pub(crate) use answers::AnswerSpace;
 
+use weida_bridge::auth::PublishRate;
+
 use crate::auth::Accepted;
 use crate::codec::{TopicFilter, TopicName};
-use crate::config::{Grant, GrantFilter, PublishRate, Values};
+use crate::config::{Grant, GrantFilter, Values};
 
 /// The rights of one connection.
 #[derive(Debug, Default)]
@@ -169,10 +171,15 @@ fn deciding<'a>(grants: &'a [Grant], listener: &str, accepted: &Accepted) -> Opt
     let principal = accepted.principal.as_str();
     grants.iter().find(|grant| {
         let here = grant
-            .listen
+            .listener
             .as_deref()
-            .is_none_or(|listen| listen == listener);
-        let meant = |spelling: &str| grant.who.iter().any(|who| who.matches(spelling));
+            .is_none_or(|name| name == listener);
+        let meant = |spelling: &str| {
+            grant
+                .principals
+                .iter()
+                .any(|pattern| pattern.matches(spelling))
+        };
         here && (meant(principal) || accepted.also.iter().any(|spelling| meant(spelling)))
     })
 }
@@ -182,7 +189,7 @@ fn any(filters: &[TopicFilter], topic: &TopicName) -> bool {
 }
 
 /// Whether some topic is selected by both patterns.
-fn intersects(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn intersects(a: &[u8], b: &[u8]) -> bool {
     let dollar = |pattern: &[u8]| pattern.first() == Some(&b'$');
     let wild = |pattern: &[u8]| matches!(pattern.first(), Some(b'+' | b'#'));
     if (dollar(a) && wild(b)) || (dollar(b) && wild(a)) {
@@ -204,7 +211,7 @@ fn intersects(a: &[u8], b: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Glob, Who};
+    use crate::config::Glob;
     use weida_bridge::Principal;
 
     fn filters(texts: &[&str]) -> Vec<GrantFilter> {
@@ -224,7 +231,7 @@ mod tests {
 
     fn grant(who: &str) -> Grant {
         Grant {
-            who: vec![Who::new(who)],
+            principals: vec![who.parse().unwrap()],
             ..Grant::default()
         }
     }
@@ -245,7 +252,7 @@ mod tests {
     fn mqtt_9_2_an_empty_grant_table_denies_everything() {
         assert_eq!(decide(&[]).unwrap_err(), NoAccess::NoGrant);
         let elsewhere = Grant {
-            listen: Some("other".into()),
+            listener: Some("other".into()),
             ..grant("user:ann")
         };
         assert_eq!(decide(&[elsewhere]).unwrap_err(), NoAccess::NoGrant);

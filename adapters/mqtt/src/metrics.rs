@@ -1,41 +1,49 @@
-//! Counters of one listener: atomics that the connections write and the gateway reads.
+//! The MQTT metrics. Label values come from closed enums and the configuration, never from clients.
 //!
-//! Labels come from closed enums and from configuration, never from a client. [gateway 6]
+//! A series of a broker connection has the label `broker` in place of `listener`.
 
-mod sample;
+mod handles;
+mod listener;
+mod traffic;
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use weida_bridge::metrics::{Histogram, MetricsScope};
 
-pub(crate) use sample::TYPES as PACKET_TYPES;
-pub use sample::{Kind, Sample};
-use weida_bridge::metrics::{Histogram, Sizes};
+pub use self::handles::{Counter, Gauge};
+pub use self::listener::ListenerMetrics;
+pub use self::traffic::Traffic;
+use crate::codec::ReasonCode;
 
-use crate::codec::{PacketType, QoS, ReasonCode, Version};
-use crate::config::QueueFull;
-
-/// A number that only grows, or a gauge; relaxed because nothing is ordered by it.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub(crate) fn add(&self, count: u64) {
-        if count > 0 {
-            self.0.fetch_add(count, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn sub(&self, count: u64) {
-        if count > 0 {
-            self.0.fetch_sub(count, Ordering::Relaxed);
-        }
-    }
-
-    /// The value now.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
+weida_bridge::metrics! {
+    CONNECTS: Counter "mqtt_connects_total" ["listener", "version", "result"] "Successful logins, by protocol version.";
+    DISCONNECTS: Counter "mqtt_disconnects_total" ["listener", "reason", "side"] "Connections that ended, by reason and by the side that ended them.";
+    SESSIONS: Gauge "mqtt_sessions" ["listener", "state"] "Sessions that are `connected` or `away`.";
+    AUTH_SECONDS: Histogram "mqtt_auth_seconds" ["listener"] "Time to authenticate a client.";
+    PACKETS: Counter "mqtt_packets_total" ["listener", "type", "dir"] "Packets received and sent, at a listener or broker.";
+    PUBLISH: Counter "mqtt_publish_total" ["listener", "qos", "dir", "result"] "Messages received and sent, at a listener or broker.";
+    SUBACK: Counter "mqtt_suback_total" ["listener", "code"] "Subscription results, at a listener or broker.";
+    MALFORMED: Counter "mqtt_malformed_total" ["listener", "rule"] "Protocol violations of clients.";
+    KEEPALIVE_TIMEOUTS: Counter "mqtt_keepalive_timeouts_total" ["listener"] "Connections closed by the keep-alive timeout.";
+    INFLIGHT: Gauge "mqtt_inflight" ["listener"] "Received messages that are not acknowledged yet.";
+    QUEUE_MESSAGES: Gauge "mqtt_queue_messages" ["listener"] "Messages of QoS 1 and 2 in session queues.";
+    QUEUE_BYTES: Gauge "mqtt_queue_bytes" ["listener"] "Size of the messages in session queues.";
+    QUEUE_DROPPED: Counter "mqtt_queue_dropped_total" ["listener", "policy"] "Messages that session queues dropped.";
+    EXPIRED: Counter "mqtt_expired_total" ["listener", "where"] "Queued and retained messages that expired.";
+    SHARED_GROUP_MESSAGES: Gauge "mqtt_shared_group_messages" ["listener"] "Messages of shared subscriptions that wait for a member.";
+    WILLS_PENDING: Gauge "mqtt_wills_pending" ["listener"] "Wills that wait for their delay to pass.";
+    RETAINED_MESSAGES: Gauge "mqtt_retained_messages" ["listener"] "Retained messages.";
+    RETAINED_BYTES: Gauge "mqtt_retained_bytes" ["listener"] "Size of the retained messages.";
+    DUP_IN: Counter "mqtt_dup_in_total" ["listener"] "Messages received with the DUP flag, at a listener or broker.";
+    RETRANSMIT: Counter "mqtt_retransmit_total" ["listener"] "Messages sent again after a reconnect, at a listener or broker.";
+    TOO_LARGE_FOR_PEER: Counter "mqtt_too_large_for_peer_total" ["listener"] "Messages above the Maximum Packet Size of a client or broker.";
+    LATE_REPLY: Counter "mqtt_late_reply_total" ["listener"] "Replies that arrived after their request had ended, at a listener or broker.";
+    RESERVED_META_REMOVED: Counter "mqtt_reserved_meta_removed_total" ["listener"] "User properties removed for their reserved names, at a listener or broker.";
+    SESSION_LOST: Counter "mqtt_bridge_session_lost_total" ["broker"] "Reconnects at which the broker had lost the session.";
+    BAD_PROPERTIES: Counter "mqtt_bridge_bad_properties_total" ["broker"] "Invalid properties that were left out of forwarded messages.";
+    ECHOES: Counter "mqtt_bridge_echoes_total" ["broker"] "The gateway's own messages that an MQTT 3.1.1 broker sent back.";
+    RETAINED_KNOWN: Counter "mqtt_bridge_retained_known_total" ["broker"] "Retained messages that were skipped because they had been forwarded before.";
+    UNMATCHED_ACKS: Counter "mqtt_bridge_unmatched_acks_total" ["broker"] "Acknowledgements that matched no message.";
+    STORE_COMMIT_SECONDS: Histogram "mqtt_store_commit_seconds" [] "Time to commit a batch of session changes.";
+    STORE_BATCH_SIZE: Histogram "mqtt_store_batch_size" [] "Rows in a batch of session changes.";
 }
 
 /// Declares a closed label: variants, texts and index cannot drift apart.
@@ -60,8 +68,6 @@ macro_rules! labels {
         }
     };
 }
-
-pub(crate) use labels;
 
 labels! {
     /// What a client was refused. [gateway 6]
@@ -184,179 +190,26 @@ impl Closed {
     }
 }
 
-const CAUSES: usize = Cause::ALL.len();
-const CLOSED: usize = Closed::ALL.len();
-const RESULTS: usize = PublishResult::ALL.len();
-const TYPES: usize = 16;
-
-/// Everything one listener counts.
-#[derive(Debug, Default)]
-pub struct ListenerMetrics {
-    /// Connected sessions now.
-    pub sessions: Counter,
-    /// Sessions whose clients are away.
-    pub sessions_away: Counter,
-    /// Connections taken from the system.
-    pub accepted: Counter,
-    /// CONNECT answered with success: 3.1.1, 5.0.
-    connected: [Counter; 2],
-    refused: [[Counter; CAUSES]; 3],
-    closed: [Counter; CLOSED],
-    packets_in: [Counter; TYPES],
-    packets_out: [Counter; TYPES],
-    published_in: [[Counter; RESULTS]; 3],
-    published_out: [[Counter; RESULTS]; 3],
-    queue_dropped: [Counter; 5],
-    /// QoS 0 copies dropped because their client reads too slowly.
-    pub qos0_dropped: Counter,
-    /// QoS 0 copies dropped because their client was away.
-    pub qos0_away: Counter,
-    /// Messages sent again after a reconnect.
-    pub retransmitted: Counter,
-    /// Messages of QoS 1 and 2 that wait or are in flight.
-    pub queue_messages: Counter,
-    /// Bytes of those.
-    pub queue_bytes: Counter,
-    /// Copies that expired before they were sent.
-    pub expired: Counter,
-    /// Messages of shared subscriptions that wait for a member, counted at the first listener of the group.
-    pub share_messages: Counter,
-    /// Retained messages of the listener's group, counted at its first listener.
-    pub retained_messages: Counter,
-    /// Bytes of those.
-    pub retained_bytes: Counter,
-    /// Retained messages whose own lifetime ended.
-    pub retained_expired: Counter,
-    /// Wills of clients that are away and may return in time.
-    pub wills_pending: Counter,
-    /// Publishes of clients that are not acknowledged yet.
-    pub inflight: Counter,
-    /// PUBLISH packets with DUP.
-    pub dup_in: Counter,
-    suback: Mutex<BTreeMap<u8, u64>>,
-    malformed: Mutex<BTreeMap<&'static str, u64>>,
-    /// Copies above the client's Maximum Packet Size.
-    pub too_large_for_peer: Counter,
-    /// Connections closed for silence.
-    pub keepalive_timeouts: Counter,
-    /// Answers that came after another one or too late.
-    pub late_reply: Counter,
-    /// User properties with reserved names that were removed.
-    pub reserved_meta_removed: Counter,
-    /// Takeovers by the same principal.
-    pub takeovers_same: Counter,
-    /// Takeovers refused because the principal differs.
-    pub takeovers_other: Counter,
-    /// From accept to the answer that lets a client in.
-    pub handshakes: Histogram,
-    /// How long it took to find out who a client is, waiting for its turn included.
-    pub logins: Histogram,
-    /// Temporary failures of the accept call.
-    pub accept_retries: Counter,
+/// The metrics of the writer that persists the listeners' sessions.
+#[derive(Debug)]
+pub(crate) struct StoreMetrics {
+    pub(crate) commits: Histogram,
+    pub(crate) rows: Histogram,
 }
 
-/// What the keeping of sessions takes, for all listeners together. [mqtt 16]
-#[derive(Debug, Default)]
-pub struct StoreMetrics {
-    /// From the moment that a group of changes closes until it is kept, repeats included.
-    pub commits: Histogram,
-    /// Rows of those groups.
-    pub rows: Sizes,
-}
-
-impl ListenerMetrics {
-    pub(crate) fn connected(&self, version: Version) -> &Counter {
-        &self.connected[usize::from(version.is_v5())]
-    }
-
-    /// Refusals of one kind.
-    pub fn refused(&self, op: Op, cause: Cause) -> &Counter {
-        &self.refused[op.index()][cause.index()]
-    }
-
-    /// Connections ended for one reason.
-    pub fn closed(&self, reason: Closed) -> &Counter {
-        &self.closed[reason.index()]
-    }
-
-    pub(crate) fn packets_in(&self, packet: PacketType) -> &Counter {
-        &self.packets_in[type_index(packet)]
-    }
-
-    pub(crate) fn packets_out(&self, packet: PacketType) -> &Counter {
-        &self.packets_out[type_index(packet)]
-    }
-
-    /// Publishes of clients, by QoS and result.
-    pub fn published_in(&self, qos: QoS, result: PublishResult) -> &Counter {
-        &self.published_in[usize::from(qos.bits())][result.index()]
-    }
-
-    /// Copies toward clients, by QoS and result.
-    pub fn published_out(&self, qos: QoS, result: PublishResult) -> &Counter {
-        &self.published_out[usize::from(qos.bits())][result.index()]
-    }
-
-    /// Messages of QoS 1 and 2 that a full session queue cost.
-    pub fn queue_dropped(&self, policy: QueueFull) -> &Counter {
-        &self.queue_dropped[match policy {
-            QueueFull::DropNewest => 0,
-            QueueFull::DropOldest => 1,
-            QueueFull::EndSession => 2,
-            QueueFull::DropOldestQos0First => 3,
-            QueueFull::Block => 4,
-        }]
-    }
-
-    pub(crate) fn suback(&self, code: ReasonCode) {
-        let mut codes = self.suback.lock().unwrap_or_else(PoisonError::into_inner);
-        *codes.entry(code.code()).or_default() += 1;
-    }
-
-    /// `rule` is one of the codec's constants, so the map is as bounded as their list.
-    pub(crate) fn malformed(&self, rule: &'static str) {
-        let mut rules = self
-            .malformed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        *rules.entry(rule).or_default() += 1;
-    }
-
-    /// How often a rule of the bad-input table was broken. [mqtt 3.5]
-    pub fn malformed_count(&self, rule: &str) -> u64 {
-        let rules = self
-            .malformed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        rules.get(rule).copied().unwrap_or_default()
+impl StoreMetrics {
+    pub(crate) fn new(scope: &MetricsScope) -> Self {
+        Self {
+            commits: scope.histogram(&STORE_COMMIT_SECONDS),
+            rows: scope.size_histogram(&STORE_BATCH_SIZE),
+        }
     }
 }
 
-/// All refusals of one listener, for a test or a status line.
-impl ListenerMetrics {
-    /// Publishes of clients, whatever became of them.
-    pub(crate) fn messages_in(&self) -> u64 {
-        self.published_in.iter().flatten().map(Counter::get).sum()
-    }
-
-    /// Copies that went out to clients.
-    pub(crate) fn messages_out(&self) -> u64 {
-        let ok = PublishResult::Ok.index();
-        self.published_out.iter().map(|qos| qos[ok].get()).sum()
-    }
-
-    /// Copies that full queues cost.
-    pub(crate) fn messages_dropped(&self) -> u64 {
-        let queued: u64 = self.queue_dropped.iter().map(Counter::get).sum();
-        queued + self.qos0_dropped.get()
-    }
-
-    /// Refusals of every kind together.
-    pub fn refused_total(&self) -> u64 {
-        self.refused.iter().flatten().map(Counter::get).sum()
-    }
-}
-
-fn type_index(packet: PacketType) -> usize {
-    usize::from(packet.first_byte(0) >> 4)
+pub(crate) fn suback_counter(scope: &MetricsScope, code: ReasonCode) -> Counter {
+    Counter::new(
+        scope,
+        &SUBACK,
+        &[("code", &format!("0x{:02x}", code.code()))],
+    )
 }

@@ -42,7 +42,6 @@ pub(crate) use strays::{Stray, Strays};
 pub(crate) use subscriptions::Subscriptions;
 pub(crate) use table::Sessions;
 pub(crate) use takeover::{Claim, Home, Newcomer, NoClaim};
-pub use view::SessionView;
 pub(crate) use wakes::Wakes;
 pub(crate) use will::{DueWill, Estate, Executor, NEVER, publication};
 

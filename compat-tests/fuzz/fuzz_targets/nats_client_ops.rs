@@ -1,4 +1,6 @@
 //! Operations of NATS clients that decode are written and read the same again.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_nats::codec::fuzzing::nats_client_ops(data));
+use weida_testkit::nats_wire::{ClientOp, assert_round_trips};
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| assert_round_trips::<ClientOp>(data));

@@ -6,6 +6,7 @@
 //! | Need | Use |
 //! | --- | --- |
 //! | run a real server or a command of ours | [`Process`], [`bin`]; a NATS server: [`NatsServer`] |
+//! | script a NATS server or client | [`nats_wire`] |
 //! | wait for something | [`eventually`] |
 //! | a port for a server that starts late, restarts or is absent | [`free_port`], [`free_address`] |
 //! | a bad network | [`TcpRelay`], [`UdpRelay`] |
@@ -19,6 +20,7 @@ pub mod certs;
 mod isolate;
 pub mod load;
 mod nats;
+pub mod nats_wire;
 mod ports;
 pub mod process;
 pub mod relay;

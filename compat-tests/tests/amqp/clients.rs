@@ -3,21 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use weida_amqp::amqp10::Listeners;
-use weida_amqp::amqp10::config::{
-    AuthMethod, Config, EgressRoute, Grant, IngressRoute, ListenerConfig, TlsConfig,
-};
+use weida_amqp::amqp10::Server;
+use weida_amqp::amqp10::config::{Config, EgressRoute, IngressRoute, ListenerSettings};
+use weida_bridge::config::{AuthMethod, Parsed, ServerTlsConfig};
 use weida_bridge::{MemoryFabric, Outcome, Pattern, Reply};
 use weida_testkit::TestCa;
 
-use crate::world::{PATIENCE, envelope, route};
+use crate::world::{PATIENCE, envelope, route, table};
 
 /// A listener with the routes `in`, `out` and `ask`.
 async fn listen(fabric: &MemoryFabric, tasks: &mut JoinSet<()>) -> SocketAddr {
@@ -29,29 +28,26 @@ async fn listen_with(
     tasks: &mut JoinSet<()>,
     change: impl FnOnce(&mut Config),
 ) -> SocketAddr {
-    let mut listener = ListenerConfig::new("amqp", "127.0.0.1:0".parse().unwrap());
-    listener.auth = vec![AuthMethod::Anonymous];
-    let grant = Grant {
-        who: vec!["anonymous".into()],
-        publish: vec!["*".into()],
-        subscribe: vec!["*".into()],
-        ..Grant::default()
-    };
+    let mut listener = ListenerSettings::new("amqp");
+    listener.common.auth = vec![AuthMethod::Anonymous];
     let mut config = Config {
-        listeners: vec![listener],
-        grants: vec![grant],
+        listener,
+        acl: vec![table(
+            "principals = ['anonymous']\npublish = ['*']\nsubscribe = ['*']",
+        )],
         ingress: vec![
-            IngressRoute::new(route("in", Pattern::Push), "amqp", "in"),
-            IngressRoute::new(route("ask", Pattern::Request), "amqp", "ask"),
+            IngressRoute::new(route("in", Pattern::Push), "in"),
+            IngressRoute::new(route("ask", Pattern::Request), "ask"),
         ],
-        egress: vec![EgressRoute::new(route("out", Pattern::Pull), "amqp", "out")],
-        ..Config::default()
+        egress: vec![EgressRoute::new(route("out", Pattern::Pull), "out")],
+        drain_timeout: Duration::from_secs(8),
+        termini: None,
     };
     change(&mut config);
-    let listeners = Listeners::new(config, Arc::new(fabric.clone())).unwrap();
-    let bound = listeners.bind().await.unwrap();
-    let addr = bound.local_addrs()[0].at;
-    tasks.spawn(async move { drop(bound.run(CancellationToken::new()).await) });
+    let server = Server::new(config, &fabric.context()).unwrap();
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());
+    tasks.spawn(async move { drop(server.run(socket, CancellationToken::new()).await) });
     addr
 }
 
@@ -177,21 +173,21 @@ async fn amqp_b08_a_certificate_is_a_login() {
     let ca = TestCa::new().unwrap();
     let server = ca.server(&["localhost"]).unwrap();
     let (cert_file, key_file) = server.write_to(folder.path(), "server").unwrap();
-    let tls = TlsConfig {
-        cert_file,
-        key_file,
-        client_ca_file: Some(ca.write_to(folder.path()).unwrap()),
+    let tls = ServerTlsConfig {
+        cert_file: cert_file.into(),
+        key_file: key_file.into(),
+        client_ca_file: Some(ca.write_to(folder.path()).unwrap().into()),
         client_crl_file: None,
-        require_client_cert: false,
+        client_auth: None,
     };
     let (fabric, mut tasks) = (MemoryFabric::new(), JoinSet::new());
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     fabric.add_ingress("ask", Outcome::Receipt);
     fabric.add_egress("out", 1);
     let at = listen_with(&fabric, &mut tasks, |config| {
-        config.listeners[0].tls = Some(tls);
-        config.listeners[0].auth = vec![AuthMethod::ClientCert];
-        config.grants[0].who = vec!["cert-subject:CN=gate".into()];
+        config.listener.common.tls = Some(tls);
+        config.listener.common.auth = vec![AuthMethod::ClientCert];
+        config.acl[0].principals = vec![Parsed("cert-subject:CN=gate".parse().unwrap())];
     })
     .await;
     let client = ca.client("gate").unwrap();

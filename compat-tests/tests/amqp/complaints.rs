@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use weida_amqp::amqp091::{BrokerState, Secret};
+use weida_bridge::config::Time;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
 use weida_testkit::{TcpRelay, eventually};
 
@@ -32,15 +33,17 @@ pub(crate) async fn amqp_20_05_amqp_20_06_amqp_20_14_busy_routes_stay_and_come_b
     one.stall();
     other.stall();
     let mut hasty = broker(&format!("amqp://{}", relay.addr()));
-    hasty.heartbeat = Duration::from_secs(1);
+    hasty.amqp.heartbeat = Time::new(1000);
     let world = World::start(hasty, fabric, sources.into(), Vec::new()).await;
-    let connects = world.metrics.connects.get();
+    let connects = world.metrics.status.snapshot().connects;
     // The broker gives a silent client up after three of them.
     sleep(Duration::from_secs(4)).await;
-    assert_eq!(world.metrics.connects.get(), connects);
+    assert_eq!(world.metrics.status.snapshot().connects, connects);
     relay.cut();
-    let back =
-        || world.metrics.connects.get() > connects && world.metrics.prefetch_used.get() == 10;
+    let back = || {
+        world.metrics.status.snapshot().connects > connects
+            && world.metrics.prefetch_used.get() == 10
+    };
     assert!(eventually(back, PATIENCE).await);
     one.resume();
     assert!(
@@ -94,8 +97,8 @@ pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabb
     let password = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&password, "old").unwrap();
     let mut narrow = broker(&rabbit.url());
-    narrow.user_name = "narrow".into();
-    narrow.password = Secret::File(password.path().to_owned());
+    narrow.common.username = Some("narrow".into());
+    narrow.password_file = Some(password.path().to_owned());
     let fabric = MemoryFabric::new();
     let open = fabric.add_ingress("open", Outcome::Receipt);
     fabric.add_ingress(queue, Outcome::Receipt);
@@ -117,7 +120,7 @@ pub(crate) async fn amqp_16_amqp_20_16_rights_and_passwords_change(rabbit: &Rabb
         .await;
     assert!(
         eventually(
-            || world.metrics.status().state == BrokerState::Broken,
+            || world.metrics.status.snapshot().state == BrokerState::Broken,
             PATIENCE
         )
         .await

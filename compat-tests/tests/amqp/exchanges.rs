@@ -8,14 +8,14 @@ use lapin::message::Delivery;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::AMQP;
-use weida_amqp::amqp091::{Declared, ExchangeSink, Queue, Topology};
+use weida_amqp::amqp091::ExchangeSink;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::memory::EgressProbe;
 use weida_bridge::{ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Refusal, Template};
 use weida_testkit::eventually;
 
 use crate::rabbit::{Client, Rabbit};
-use crate::world::{PATIENCE, World, broker, envelope, figure, sink, source};
+use crate::world::{PATIENCE, World, broker, envelope, figure, sink, source, table};
 use crate::{complaints, queues};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -212,11 +212,8 @@ async fn amqp_5_2_the_word_for_disk_needs_a_queue_of_ours(rabbit: &Rabbit, clien
     client.queue("theirs").await;
     let fabric = MemoryFabric::new();
     let (ours, theirs) = (fabric.add_egress("ours", 8), fabric.add_egress("theirs", 8));
-    let mut declared = into_queue("ours");
-    declared.topology = Topology::Declare(Declared {
-        queues: vec![Queue::new("ours")],
-        ..Declared::default()
-    });
+    let to = table("exchange = ''\ntopic = 'ours'\ntopology = 'declare'");
+    let declared = ExchangeSink::from_config(into_queue("ours").route, &to, 256);
     let sinks = vec![declared, into_queue("theirs")];
     let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), sinks).await;
     assert_eq!(push(&ours, "a", "1").await, Outcome::Stored);

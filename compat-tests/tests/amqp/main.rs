@@ -8,6 +8,7 @@
 
 mod clients;
 mod complaints;
+mod declaring;
 mod exchanges;
 mod nodes;
 mod outages;

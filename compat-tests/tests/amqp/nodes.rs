@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_amqp::amqp10::client::{
-    Broker, Connector, ConnectorConfig, Mechanism, NodeSink, NodeSource,
-};
-use weida_amqp::amqp091::{BrokerMetrics, Secret};
+use weida_amqp::URLS;
+use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
+use weida_amqp::metrics::BrokerMetrics;
+use weida_bridge::config::{Secret, Time};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, DropCause, Fabric, MemoryFabric, Outcome, Pattern,
@@ -32,26 +32,24 @@ struct Nodes {
 }
 
 fn hub(url: &str) -> Broker {
-    let mut broker = Broker::new("hub", url.parse().unwrap());
-    broker.reconnect.max = Duration::from_secs(1);
+    let mut broker = Broker::new("hub", URLS.parse(url).unwrap());
+    broker.common.reconnect.max = Time::new(1000);
     broker
 }
 
 fn guest(url: &str) -> Broker {
-    Broker {
-        mechanism: Mechanism::Plain,
-        user_name: "guest".into(),
-        password: Secret::value("guest"),
-        ..hub(url)
-    }
+    let mut broker = hub(url);
+    broker.common.username = Some("guest".into());
+    broker.common.password = Some(Secret::new("guest"));
+    broker
 }
 
 fn source(route_name: &str, address: &str) -> NodeSource {
-    NodeSource::new(route(route_name, Pattern::Push), "hub", address)
+    NodeSource::new(route(route_name, Pattern::Push), address)
 }
 
 fn sink(route_name: &str, address: &str) -> NodeSink {
-    NodeSink::new(route(route_name, Pattern::Pull), "hub", address)
+    NodeSink::new(route(route_name, Pattern::Pull), address)
 }
 
 impl Nodes {
@@ -62,13 +60,13 @@ impl Nodes {
         sinks: Vec<NodeSink>,
     ) -> Self {
         let config = ConnectorConfig {
-            brokers: vec![broker],
+            broker,
             sources,
             sinks,
             drain_timeout: Duration::from_secs(5),
         };
-        let connector = Connector::new(config, Arc::new(fabric.clone())).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
+        let connector = Connector::new(config, &fabric.context()).unwrap();
+        let metrics = Arc::clone(connector.metrics());
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let token = stop.clone();
         tasks.spawn(async move { connector.run(token).await.unwrap() });
@@ -87,7 +85,7 @@ impl Nodes {
             "{route}: {:?}, {:?}, {:?}",
             self.fabric.state_of(route),
             self.metrics.problem(&RouteId::new(route)),
-            self.metrics.status()
+            self.metrics.status.snapshot()
         );
     }
 
@@ -145,7 +143,7 @@ async fn refuses(rabbit: &Rabbit, missing: &str, there: &str) {
         problem.is_some_and(|it| it.contains("amqp:not-found"))
     };
     assert!(eventually(says, PATIENCE).await, "{:?}", nodes.metrics);
-    let attach_timeout = hub("amqp://localhost").attach_timeout;
+    let attach_timeout = hub("amqp://localhost").amqp.attach_timeout.get();
     assert!(begun.elapsed() < attach_timeout);
     let failed = || {
         matches!(
@@ -160,20 +158,21 @@ async fn refuses(rabbit: &Rabbit, missing: &str, there: &str) {
 
 /// Over 1.0, the address and the TLS of this broker fail in these words.
 pub(crate) async fn is_refused_as(other: &weida_amqp::amqp091::Broker, words: &str) {
-    let mut broker = Broker::new("hub", other.addrs[0].clone());
-    broker.tls = other.tls.clone();
+    let mut broker = Broker::new("hub", other.urls[0].clone());
+    broker.common.tls = other.common.tls.clone();
     let nodes = Nodes::start(broker, MemoryFabric::new(), vec![], vec![]);
     let says = || {
         nodes
             .metrics
-            .status()
+            .status
+            .snapshot()
             .reason
             .is_some_and(|it| it.contains(words))
     };
     assert!(
         eventually(says, PATIENCE).await,
         "{:?}",
-        nodes.metrics.status()
+        nodes.metrics.status.snapshot()
     );
     nodes.stop().await;
 }
@@ -186,6 +185,8 @@ async fn amqp_b01_amqp_b02_amqp_b04_with_rabbitmq_4() {
     amqp_b01_ten_thousand_messages_cross_a_queue(&rabbit, &client).await;
     amqp_b02_a_missing_queue_is_a_fault_with_a_reason(&rabbit, &client).await;
     amqp_b04_each_outcome_of_the_broker_is_told(&rabbit, &client).await;
+    probe_finds_queues_by_name(&rabbit, &client).await;
+    crate::declaring::run(&rabbit, &client).await;
     amqp_7_questions_cross_the_broker_both_ways(&rabbit, &client).await;
     paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
     denied_routing_keys_do_not_hold_up_the_others(&rabbit, &client).await;
@@ -207,6 +208,26 @@ async fn amqp_b01_ten_thousand_messages_cross_a_queue(rabbit: &Rabbit, client: &
 async fn amqp_b02_a_missing_queue_is_a_fault_with_a_reason(rabbit: &Rabbit, client: &Client) {
     client.queue("b02").await;
     refuses(rabbit, "/queues/nowhere", "/queues/b02").await;
+}
+
+async fn probe_finds_queues_by_name(rabbit: &Rabbit, client: &Client) {
+    client.queue("by name").await;
+    let (mut found, mut missing) = (source("in", ""), sink("out", ""));
+    found.table.queue = Some("by name".into());
+    missing.table.queue = Some("nowhere".into());
+    let config = ConnectorConfig {
+        broker: guest(&rabbit.url()),
+        sources: vec![found],
+        sinks: vec![missing],
+        drain_timeout: Duration::ZERO,
+    };
+    let results = config.probe().await;
+    assert_eq!(
+        results[1].result.as_deref(),
+        Ok("address `/queues/by%20name` exists")
+    );
+    let error = results[2].result.as_ref().unwrap_err();
+    assert!(error.message.contains("amqp:not-found"), "{error}");
 }
 
 async fn amqp_b04_each_outcome_of_the_broker_is_told(rabbit: &Rabbit, client: &Client) {

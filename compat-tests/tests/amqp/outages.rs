@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weida_amqp::amqp091::{BrokerState, Ended};
+use weida_bridge::config::Time;
 use weida_bridge::engine::RouteSettings;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, Fabric, MemoryFabric, Outcome};
 use weida_testkit::eventually;
 
@@ -34,8 +35,8 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     let probe = fabric.add_ingress("a04", Outcome::Receipt);
     probe.hold();
     let mut hasty = broker(&relay.url());
-    hasty.heartbeat = figure(hasty.heartbeat, Duration::from_secs(1));
-    hasty.connect_timeout = Duration::from_secs(1);
+    hasty.amqp.heartbeat = figure(hasty.amqp.heartbeat, Time::new(1000));
+    hasty.common.connect_timeout = Some(Time::new(1000));
     let world = World::start(hasty, fabric, vec![source("a04")], Vec::new()).await;
     assert!(eventually(|| probe.held() == 100, PATIENCE).await);
     relay.set_deaf(true);
@@ -82,7 +83,7 @@ async fn amqp_a13_a_broker_without_memory_pauses_sinks_alone(rabbit: &Rabbit, cl
         .await;
     // A connection is told when it next publishes.
     let first = leaving.push(envelope("a", "0"));
-    let blocked = || world.metrics.status().state == BrokerState::Blocked;
+    let blocked = || world.metrics.status.snapshot().state == BrokerState::Blocked;
     assert!(eventually(blocked, PATIENCE).await);
     let away = || {
         matches!(
@@ -106,7 +107,7 @@ async fn amqp_a13_a_broker_without_memory_pauses_sinks_alone(rabbit: &Rabbit, cl
         assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
     }
     world.here("a13").await;
-    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    assert_eq!(world.metrics.status.snapshot().state, BrokerState::Running);
     world.stop().await;
     assert_eq!(client.ready("a13").await, 2);
 }
@@ -154,7 +155,7 @@ async fn amqp_a03_a05_a_broker_that_is_killed_loses_nothing(rabbit: &mut Rabbit)
         let message = timeout(PATIENCE, arriving.next()).await.unwrap();
         read.insert(message.payload);
     }
-    assert!(world.metrics.ended(Ended::Lost).get() >= 1);
+    assert!(world.metrics.status.disconnects("lost").get() >= 1);
     world.stop().await;
     let client = rabbit.client().await;
     let all = client

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp091::{Binding, Bound, Declared, Exchange, Queue, Table, Topology};
+use weida_amqp::amqp091::{Binding, Declared, Exchange, Queue, Topology};
 use weida_bridge::engine::{DeadLetterTarget, Rate, RouteSettings};
 use weida_bridge::{
     ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Refusal, RouteId, SinkHandle,
@@ -206,14 +206,9 @@ async fn amqp_a16_order_holds_across_a_requeue(rabbit: &Rabbit, client: &Client)
 async fn deleted_queue_is_declared_again(rabbit: &Rabbit, client: &Client) {
     let mut declaring = sink("bound");
     declaring.topology = Topology::Declare(Declared {
-        exchanges: vec![Exchange::new("bound", "topic")],
+        exchanges: vec![Exchange::new("bound")],
         queues: vec![Queue::new("bound")],
-        bindings: vec![Binding {
-            exchange: "bound".into(),
-            to: Bound::Queue("bound".into()),
-            routing_key: "a.#".into(),
-            arguments: Table::new(),
-        }],
+        bindings: vec![Binding::new("bound", "bound", "a.#")],
     });
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("bound", 1);
@@ -404,7 +399,7 @@ async fn amqp_17_a_key_that_is_no_text_disturbs_nobody(rabbit: &Rabbit, client: 
         Vec::new(),
     )
     .await;
-    let connects = world.metrics.connects.get();
+    let connects = world.metrics.status.snapshot().connects;
     // No library spells such a name, so the wire changes it.
     let relay = Relay::start(rabbit.port).await;
     let stranger = Client::connect(relay.port).await;
@@ -415,7 +410,7 @@ async fn amqp_17_a_key_that_is_no_text_disturbs_nobody(rabbit: &Rabbit, client: 
     client.put("odd", "good").await;
     let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
     assert_eq!(&*arrived.payload, b"good");
-    let lives = world.metrics.connects.get() == connects;
+    let lives = world.metrics.status.snapshot().connects == connects;
     assert!(lives, "the connection lives");
     world.stop().await;
     assert!(client.is_settled("odd").await);

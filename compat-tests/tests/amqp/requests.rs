@@ -69,8 +69,8 @@ async fn amqp_a12_weida_asks_and_the_right_answer_comes_back(rabbit: &Rabbit, cl
     let asking = fabric.add_egress("ask", 64);
     let mut shared = route("ask", Pattern::Reply);
     shared.topic = Template::parse("{1}", &AMQP).unwrap();
-    shared.filter = "*".into();
-    let ask = ExchangeSink::new(shared, "rabbit", "");
+    shared.filters = vec!["*".into()];
+    let ask = ExchangeSink::new(shared, "");
     let world = World::start(broker(&rabbit.url()), fabric, Vec::new(), vec![ask]).await;
     let mut tasks = JoinSet::new();
     tasks.spawn(echo(rabbit.client().await, "echo"));
@@ -103,7 +103,7 @@ async fn amqp_a12_clients_ask_weida(rabbit: &Rabbit, client: &Client) {
         ..Reply::default()
     }));
     let probe = fabric.add_ingress("served", answer);
-    let served = QueueSource::new(route("served", Pattern::Request), "rabbit", "served");
+    let served = QueueSource::new(route("served", Pattern::Request), "served");
     let world = World::start(broker(&rabbit.url()), fabric, vec![served], Vec::new()).await;
     let no_ack = BasicConsumeOptions {
         no_ack: true,

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
-use weida_amqp::amqp091::{Broker, BrokerState, BrokerTls, Ended, Mechanism, Secret};
+use weida_amqp::amqp091::{Broker, Mechanism};
+use weida_bridge::config::{ClientTlsConfig, Secret};
+use weida_bridge::status::BrokerState;
 use weida_bridge::{MemoryFabric, Outcome};
 use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 
@@ -43,42 +45,42 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
 
     let secured = || {
         let mut secured = broker(&format!("amqps://localhost:{tls_port}"));
-        secured.tls.ca_file = Some(ca_file.clone());
-        secured.tls.cert_file = Some(client.clone());
-        secured.tls.key_file = Some(client_key.clone());
+        tls(&mut secured).ca_file = Some(ca_file.clone().into());
+        tls(&mut secured).cert_file = Some(client.clone().into());
+        tls(&mut secured).key_file = Some(client_key.clone().into());
         secured
     };
     let mut external = secured();
-    external.mechanism = Mechanism::External;
-    external.user_name = "gate".into();
+    external.amqp.mechanism = Mechanism::External;
+    external.common.username = Some("gate".into());
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("a14", 8);
-    let mut signed = sink("a14");
     // The broker compares it with the login, so this proves who we are to it.
-    signed.set_user_id = true;
-    let world = World::start(external, fabric, Vec::new(), vec![signed]).await;
+    external.amqp.set_user_id = true;
+    let world = World::start(external, fabric, Vec::new(), vec![sink("a14")]).await;
     let settled = probe.push(envelope("a", "1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Accepted);
     world.stop().await;
 
     let mut stranger = secured();
-    stranger.tls.ca_file = Some(other_anchor(folder.path()));
+    tls(&mut stranger).ca_file = Some(other_anchor(folder.path()).into());
     let mut wrong_name = secured();
-    wrong_name.tls.server_name = Some("elsewhere.example".into());
+    tls(&mut wrong_name).server_name = Some("elsewhere.example".into());
     let mut wrong_password = secured();
-    wrong_password.password = Secret::value("wrong");
+    wrong_password.common.password = Some(Secret::new("wrong"));
     let mut unanchored = secured();
-    unanchored.tls = BrokerTls::default();
+    unanchored.common.tls = None;
     let mut nobody = secured();
-    (nobody.tls.cert_file, nobody.tls.key_file) = (None, None);
+    tls(&mut nobody).cert_file = None;
+    tls(&mut nobody).key_file = None;
     let demand = "requires a client certificate";
     crate::nodes::is_refused_as(&nobody, demand).await;
     for (refused, why, words) in [
-        (nobody, Ended::Tls, demand),
-        (stranger, Ended::Tls, "not trusted"),
-        (wrong_name, Ended::Tls, "does not match the host name"),
-        (unanchored, Ended::Tls, ""),
-        (wrong_password, Ended::Refused, "rejected the credentials"),
+        (nobody, "tls", demand),
+        (stranger, "tls", "not trusted"),
+        (wrong_name, "tls", "does not match the host name"),
+        (unanchored, "tls", ""),
+        (wrong_password, "refused", "rejected the credentials"),
     ] {
         is_refused(refused, why, words).await;
     }
@@ -111,9 +113,13 @@ async fn amqp_a14_an_old_certificate_and_an_old_protocol_have_their_own_words() 
             .arg(key);
         let _server = server.ready(Ready::Port(at)).spawn().await.unwrap();
         let mut secured = broker(&format!("amqps://localhost:{}", at.port()));
-        secured.tls.ca_file = Some(ca.write_to(folder.path()).unwrap());
-        is_refused(secured, Ended::Tls, words).await;
+        tls(&mut secured).ca_file = Some(ca.write_to(folder.path()).unwrap().into());
+        is_refused(secured, "tls", words).await;
     }
+}
+
+fn tls(broker: &mut Broker) -> &mut ClientTlsConfig {
+    broker.common.tls.get_or_insert_default()
 }
 
 fn other_anchor(folder: &Path) -> PathBuf {
@@ -123,21 +129,22 @@ fn other_anchor(folder: &Path) -> PathBuf {
 }
 
 /// The broker is not used, for this reason.
-async fn is_refused(broker: Broker, why: Ended, words: &str) {
+async fn is_refused(broker: Broker, why: &'static str, words: &str) {
     let world = World::begin(broker, MemoryFabric::new(), Vec::new(), Vec::new());
     let says = || {
         world
             .metrics
-            .status()
+            .status
+            .snapshot()
             .reason
             .is_some_and(|it| it.contains(words))
     };
-    let refused = || world.metrics.ended(why).get() > 0 && says();
-    let state = || (why, world.metrics.status());
+    let refused = || world.metrics.status.disconnects(why).get() > 0 && says();
+    let state = || (why, world.metrics.status.snapshot());
     assert!(eventually(refused, PATIENCE).await, "{:?}", state());
-    assert_eq!(world.metrics.connects.get(), 0, "{why:?}");
+    assert_eq!(world.metrics.status.snapshot().connects, 0, "{why:?}");
     // What only people can mend is told apart, and not tried in a storm.
-    let final_word = || world.metrics.status().state == BrokerState::Broken;
-    assert!(why == Ended::Tls || eventually(final_word, PATIENCE).await);
+    let final_word = || world.metrics.status.snapshot().state == BrokerState::Broken;
+    assert!(why == "tls" || eventually(final_word, PATIENCE).await);
     world.stop().await;
 }

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_amqp::AMQP;
-use weida_amqp::amqp091::{
-    Broker, BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource,
-};
+use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig, ExchangeSink, QueueSource};
+use weida_amqp::metrics::BrokerMetrics;
+use weida_amqp::{AMQP, URLS};
+use weida_bridge::config::testing::section;
+use weida_bridge::config::{Config, Diagnostics, Time};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, RouteId,
@@ -37,8 +38,8 @@ pub(crate) struct World {
 }
 
 pub(crate) fn broker(url: &str) -> Broker {
-    let mut broker = Broker::new("rabbit", url.parse().unwrap());
-    broker.reconnect.max = Duration::from_secs(1);
+    let mut broker = Broker::new("rabbit", URLS.parse(url).unwrap());
+    broker.common.reconnect.max = Time::new(1000);
     broker
 }
 
@@ -58,14 +59,22 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     }
 }
 
+/// Parses the protocol's keys of a `from` or `to` table.
+pub(crate) fn table<T: Config>(toml: &str) -> T {
+    let mut out = Diagnostics::default();
+    let table = section(toml).parse(&mut out);
+    assert!(out.is_empty(), "{}", out.to_text(false));
+    table.unwrap()
+}
+
 /// A route from the queue of its name.
 pub(crate) fn source(queue: &str) -> QueueSource {
-    QueueSource::new(route(queue, Pattern::Push), "rabbit", queue)
+    QueueSource::new(route(queue, Pattern::Push), queue)
 }
 
 /// A route to the exchange of its name.
 pub(crate) fn sink(exchange: &str) -> ExchangeSink {
-    ExchangeSink::new(route(exchange, Pattern::Pull), "rabbit", exchange)
+    ExchangeSink::new(route(exchange, Pattern::Pull), exchange)
 }
 
 pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
@@ -82,13 +91,13 @@ impl World {
         sinks: Vec<ExchangeSink>,
     ) -> Self {
         let config = ConnectorConfig {
-            brokers: vec![broker],
+            broker,
             sources,
             sinks,
             drain_timeout: DRAIN,
         };
-        let connector = Connector::new(config, Arc::new(fabric.clone())).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
+        let connector = Connector::new(config, &fabric.context()).unwrap();
+        let metrics = Arc::clone(connector.metrics());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let token = stop.clone();
@@ -128,7 +137,7 @@ impl World {
             "{route}: {:?}, {:?}, {:?}",
             self.fabric.state_of(route),
             self.metrics.problem(&RouteId::new(route)),
-            self.metrics.status()
+            self.metrics.status.snapshot()
         );
     }
 
@@ -142,7 +151,7 @@ impl World {
         let fabric = MemoryFabric::new();
         fabric.add_route(sink.route.id.as_str(), settings);
         fabric.keep_letters();
-        let source = QueueSource::new(sink.route.clone(), "rabbit", queue);
+        let source = QueueSource::new(sink.route.clone(), queue);
         Self::start(broker, fabric, vec![source], vec![sink]).await
     }
 

@@ -2,8 +2,8 @@
 
 use tokio::time::timeout;
 use weida_bridge::{MemoryFabric, Outcome, Refusal};
-use weida_mqtt::client::VersionChoice;
 use weida_mqtt::codec::Version;
+use weida_mqtt::config::VersionChoice;
 use weida_testkit::{Process, Ready, bin, free_port};
 
 use crate::rumqttd;
@@ -48,7 +48,11 @@ async fn both_ways(port: u16, version: VersionChoice, speaks: Version) {
         let line = format!("out/{name} on 0");
         assert!(seen.line(&line, PATIENCE).await.is_some(), "{line}");
     }
-    assert_eq!(world.metrics.status().version, Some(speaks));
+    let version = if speaks.is_v5() { "5" } else { "3.1.1" };
+    assert_eq!(
+        world.metrics.status.snapshot().version.as_deref(),
+        Some(version)
+    );
     world.stop().await;
 }
 
@@ -118,7 +122,7 @@ async fn mqtt_18_42_mqtt_13_11_the_same_topics_both_ways_do_not_loop() {
     let read = fabric.add_ingress("in", Outcome::Receipt);
     let write = fabric.add_egress("out", 8);
     let mut ours = broker(&url, VersionChoice::V5);
-    ours.no_local = true;
+    ours.options.mqtt.no_local = true;
     let world = World::start(
         ours,
         fabric,
@@ -180,7 +184,7 @@ async fn a_message_above_mosquittos_size_limit_is_rejected_at_once() {
     let outcome = write.push(envelope("a", "too large")).await;
     assert_eq!(outcome, Outcome::Refused(Refusal::TooLarge));
     assert_eq!(write.push(envelope("a", "fits")).await, Outcome::Receipt);
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.metrics.status.snapshot().connects, 1);
     world.stop().await;
 }
 

@@ -1,10 +1,11 @@
 //! A broker that goes away and comes back, with or without its memory.
 
-use std::time::Duration;
-
 use tokio::time::timeout;
+use weida_bridge::config::Time;
+use weida_bridge::metrics::BROKER_SEND_WINDOW;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{MemoryFabric, Outcome};
-use weida_mqtt::client::{BrokerState, VersionChoice};
+use weida_mqtt::config::VersionChoice;
 use weida_testkit::{eventually, free_port};
 
 use crate::world::{CONNECTED, Mosquitto, PATIENCE, World, broker, envelope, sink, source};
@@ -78,15 +79,15 @@ async fn mqtt_13_14_a_frozen_mosquitto_is_found_again() {
     let fabric = MemoryFabric::new();
     let read = fabric.add_ingress("in", Outcome::Receipt);
     let mut ours = broker(&url, VersionChoice::Auto);
-    ours.keep_alive = Duration::from_secs(1);
-    ours.connect_timeout = Duration::from_secs(1);
+    ours.options.mqtt.keep_alive = Time::new(1000);
+    ours.common.connect_timeout = Some(Time::new(1000));
     let sources = vec![source("in", "a", 1)];
     let world = World::start(ours, fabric, sources, Vec::new()).await;
     mosquitto
         .process
         .signal(weida_testkit::Signal::Stop)
         .unwrap();
-    let gone = || world.metrics.status().state == BrokerState::Connecting;
+    let gone = || world.metrics.status.snapshot().state == BrokerState::Connecting;
     assert!(eventually(gone, PATIENCE).await);
     mosquitto
         .process
@@ -112,9 +113,7 @@ async fn scenario_16_mqtt_18_38_mosquitto_with_a_receive_maximum_of_one() {
     let write = fabric.add_egress("out", 256);
     let ours = broker(&format!("mqtt://127.0.0.1:{port}"), VersionChoice::V5);
     let world = World::start(ours, fabric, Vec::new(), vec![sink("out", 2)]).await;
-    let window = world.metrics.snapshot("b").into_iter();
-    let mut window = window.filter(|it| it.name.ends_with("broker_send_window"));
-    assert_eq!(window.next().unwrap().value, 1);
+    assert_eq!(world.scope.value(&BROKER_SEND_WINDOW, &[]), Some(1.0));
     let mut settled = Vec::new();
     for n in 0..200 {
         let message = envelope("a", &n.to_string());
@@ -124,7 +123,7 @@ async fn scenario_16_mqtt_18_38_mosquitto_with_a_receive_maximum_of_one() {
         let outcome = timeout(PATIENCE, settled).await.unwrap();
         assert_eq!(outcome, Outcome::Receipt);
     }
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.metrics.status.snapshot().connects, 1);
     println!("200 messages, one at a time, over one connection");
     world.stop().await;
 }

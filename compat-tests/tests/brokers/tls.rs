@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use weida_bridge::config::ClientTlsConfig;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{MemoryFabric, Outcome};
-use weida_mqtt::client::{
-    BrokerState, BrokerTls, ConnectorConfig, Ended, MqttConnector, VersionChoice,
-};
+use weida_mqtt::config::VersionChoice;
 use weida_testkit::{TestCa, eventually, free_port};
 
 use crate::world::{Mosquitto, PATIENCE, World, broker, envelope, sink};
@@ -31,18 +31,18 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
         key.display()
     );
     let _mosquitto = Mosquitto::start_in(&folder, port, &tls).await;
-    let good = BrokerTls {
-        ca_file: Some(ca_file),
-        cert_file: Some(our_cert),
-        key_file: Some(our_key),
+    let good = ClientTlsConfig {
+        ca_file: Some(ca_file.into()),
+        cert_file: Some(our_cert.into()),
+        key_file: Some(our_key.into()),
         alpn: true,
-        ..BrokerTls::default()
+        ..ClientTlsConfig::default()
     };
 
     let fabric = MemoryFabric::new();
     let write = fabric.add_egress("out", 8);
     let mut ours = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
-    ours.tls = good.clone();
+    ours.common.tls = Some(good.clone());
     let world = World::start(ours, fabric, Vec::new(), vec![sink("out", 1)]).await;
     let settled = write.push(envelope("a", "1"));
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Receipt);
@@ -51,33 +51,23 @@ async fn mqtt_13_17_certificates_both_ways_and_the_name_counts() {
     let other = TestCa::new().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let other_file = other.write_to(elsewhere.path()).unwrap();
-    let wrong_name = BrokerTls {
+    let wrong_name = ClientTlsConfig {
         server_name: Some("example.org".into()),
         ..good.clone()
     };
-    let wrong_authority = BrokerTls {
-        ca_file: Some(other_file),
+    let wrong_authority = ClientTlsConfig {
+        ca_file: Some(other_file.into()),
         ..good
     };
     for tls in [wrong_name, wrong_authority] {
         let mut ours = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
-        ours.tls = tls;
+        ours.common.tls = Some(tls);
         ours.reconnect.min = Duration::from_secs(60);
-        let config = ConnectorConfig {
-            brokers: vec![ours],
-            ..ConnectorConfig::default()
-        };
-        let fabric = std::sync::Arc::new(MemoryFabric::new());
-        let connector = MqttConnector::new(config, fabric).unwrap();
-        let metrics = std::sync::Arc::clone(&connector.metrics()[0].1);
-        let stop = tokio_util::sync::CancellationToken::new();
-        let mut tasks = tokio::task::JoinSet::new();
-        let token = stop.clone();
-        tasks.spawn(async move { connector.run(token).await });
-        assert!(eventually(|| metrics.ended(Ended::Tls).get() > 0, PATIENCE).await);
-        assert_eq!(metrics.connects.get(), 0);
-        assert_eq!(metrics.status().state, BrokerState::Connecting);
-        stop.cancel();
-        timeout(PATIENCE, tasks.join_next()).await.unwrap();
+        let world = World::spawn(ours, MemoryFabric::new(), Vec::new(), Vec::new()).await;
+        let status = &world.metrics.status;
+        assert!(eventually(|| status.disconnects("tls").get() > 0, PATIENCE).await);
+        assert_eq!(status.snapshot().connects, 0);
+        assert_eq!(status.snapshot().state, BrokerState::Connecting);
+        world.stop().await;
     }
 }

@@ -8,16 +8,20 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::Process as Gateway;
+use weida_bridge::config::Count;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::status::{BrokerState, BrokerStatus};
 use weida_bridge::{
-    AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, RetainPolicy, Route, RouteId,
-    Template, Topic, WEIDA,
+    AckOn, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryFabric, RetainPolicy, Route,
+    RouteId, Template, Topic, WEIDA,
 };
 use weida_mqtt::MQTT;
 use weida_mqtt::client::{
-    Broker, BrokerMetrics, BrokerSink, BrokerSource, BrokerState, ConnectorConfig, MqttConnector,
-    VersionChoice,
+    Broker, BrokerMetrics, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS,
 };
-use weida_mqtt::codec::{ClientId, TopicFilter, Version};
+use weida_mqtt::codec::{TopicFilter, Version};
+use weida_mqtt::config::VersionChoice;
 use weida_testkit::{Process, Ready, eventually, free_port};
 
 /// Longest that a step may take.
@@ -99,14 +103,16 @@ pub(crate) async fn publish(port: u16, version: Version, topic: &str, payload: &
 pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
     pub(crate) metrics: Arc<BrokerMetrics>,
+    pub(crate) scope: MetricsScope,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
 pub(crate) fn broker(url: &str, version: VersionChoice) -> Broker {
     let id = format!("gw-{:016x}", rand::random::<u64>());
-    let mut broker = Broker::new("b", url.parse().unwrap(), ClientId::parse(&id).unwrap());
-    broker.version = version;
+    let mut broker = Broker::new("b", vec![URLS.parse(url).unwrap()]);
+    broker.options.mqtt.client_id = Some(id);
+    broker.options.mqtt.version = version;
     broker
 }
 
@@ -128,15 +134,14 @@ pub(crate) fn source(id: &str, filter: &str, qos: u8) -> BrokerSource {
     let filter = TopicFilter::parse(filter).unwrap();
     BrokerSource {
         qos,
-        ..BrokerSource::new(route(id, qos), "b", filter)
+        ..BrokerSource::new(route(id, qos), filter)
     }
 }
 
 pub(crate) fn sink(id: &str, qos: u8) -> BrokerSink {
-    BrokerSink {
-        qos,
-        ..BrokerSink::new(route(id, qos), "b")
-    }
+    let mut sink = BrokerSink::new(route(id, qos));
+    sink.to.qos = Count::new(qos.into());
+    sink
 }
 
 /// Returns a message with a weida topic.
@@ -160,30 +165,47 @@ impl World {
             .map(|it| it.route.id.clone())
             .chain(sinks.iter().map(|it| it.route.id.clone()))
             .collect();
-        let config = ConnectorConfig {
-            brokers: vec![broker],
-            sources,
-            sinks,
-            gateway_id: rand::random(),
-            drain_timeout: Duration::from_secs(5),
-        };
-        let connector = MqttConnector::new(config, Arc::new(fabric.clone())).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
-        let stop = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let token = stop.clone();
-        tasks.spawn(async move { connector.run(token).await.unwrap() });
+        let world = Self::spawn(broker, fabric, sources, sinks).await;
+        let (status, fabric) = (&world.metrics.status, &world.fabric);
         let is_connected = |id: &RouteId| fabric.state_of(id.as_str()) == CONNECTED;
-        let here = || routes.iter().all(is_connected);
-        let running = || metrics.status().state == BrokerState::Running && here();
+        let running =
+            || status.snapshot().state == BrokerState::Running && routes.iter().all(is_connected);
         assert!(
             eventually(running, PATIENCE).await,
             "{:?}",
-            metrics.status()
+            status.snapshot()
         );
+        world
+    }
+
+    /// Starts the client without waiting for a connection.
+    pub(crate) async fn spawn(
+        broker: Broker,
+        fabric: MemoryFabric,
+        sources: Vec<BrokerSource>,
+        sinks: Vec<BrokerSink>,
+    ) -> Self {
+        let config = ClientConfig {
+            broker,
+            sources,
+            sinks,
+            drain_timeout: Duration::from_secs(5),
+        };
+        let mut cx = fabric.context();
+        cx.status = BrokerStatus::new(&cx.metrics);
+        cx.process = Arc::new(Gateway {
+            gateway_id: GatewayId(rand::random()),
+            ..Gateway::default()
+        });
+        let (client, task) = MqttClient::new(&config, &cx).await.unwrap();
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        let token = stop.clone();
+        tasks.spawn(async move { task.run(token).await.unwrap() });
         Self {
             fabric,
-            metrics,
+            metrics: Arc::clone(client.metrics()),
+            scope: cx.metrics,
             stop,
             tasks,
         }

@@ -70,15 +70,14 @@ fn inv_15_every_bound_is_named_with_its_answer() {
 /// The gateway ends its routes before the runtime, each with its own count.
 #[test]
 fn dr_9_the_routes_are_drained_before_the_runtime() {
-    let text = doc("gateway/src/drain.rs");
+    let text = doc("gateway/src/topology/drain.rs");
     let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what}"));
     let order = [
-        at("sources.finish_by(half)"),
-        at("finished(routes, true)"),
-        at("finished(routes, false)"),
+        at("phases.stop_sources.cancel()"),
+        at("finished(&early)"),
+        at("finished(&late)"),
         at("state.totals()"),
-        at("dials.finish_by(deadline)"),
-        at("runtime.drain(left)"),
+        at("deadline.max(now) + CLOSE_TIME"),
     ];
     assert!(order.is_sorted(), "{order:?}");
 }

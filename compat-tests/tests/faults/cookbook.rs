@@ -73,7 +73,7 @@ impl Recipe {
                     line.to_owned()
                 }
                 "tls" => continue,
-                "username" if protocol == "amqp091" => "username = 'guest'".to_owned(),
+                "username" if protocol == "amqp" => "username = 'guest'".to_owned(),
                 "bind" => {
                     let address = free_address();
                     self.addresses.insert(name.to_owned(), address);
@@ -81,19 +81,24 @@ impl Recipe {
                     format!("bind = '{scheme}{address}'")
                 }
                 "url" => {
-                    let (scheme, address) = match protocol {
-                        "mqtt" => ("mqtt", self.deployment.mosquitto(name).await),
-                        "nats" => ("nats", servers.nats),
-                        "amqp091" => ("amqp", servers.rabbit),
-                        "zmq" => ("tcp", free_address()),
-                        _ => panic!("no broker for {protocol}"),
+                    let scheme = value.split_once("://").unwrap().0;
+                    let address;
+                    (protocol, address) = match scheme {
+                        "mqtt" | "mqtts" => ("mqtt", self.deployment.mosquitto(name).await),
+                        "nats" | "tls" => ("nats", servers.nats),
+                        "amqp" | "amqps" => ("amqp", servers.rabbit),
+                        "tcp" => ("tcp", free_address()),
+                        _ => panic!("no broker for {scheme}"),
                     };
                     self.addresses.insert(name.to_owned(), address);
                     let link = self.deployment.tcp_link(name, address).await;
-                    format!("url = '{scheme}://{link}'")
+                    format!("url = '{protocol}://{link}'")
                 }
-                "who" if value.starts_with("peer:sha256:") => {
-                    format!("who = ['peer:{}']", self.deployment.gateways[0].fingerprint)
+                "principals" if value.starts_with("peer:sha256:") => {
+                    format!(
+                        "principals = ['peer:{}']",
+                        self.deployment.gateways[0].fingerprint
+                    )
                 }
                 "from" | "to" if value.starts_with("weida://") => {
                     let (_, path) = value.rsplit_once('/').unwrap();

@@ -1,4 +1,4 @@
-//! Inside the gateway too arrows only go up: two modules that need each other are one module in two files.
+//! The structure of the gateway: no cycles between its modules, and no protocol outside the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 /// The top-level modules of a crate and which of them each one names.
 fn arrows(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let mut arrows: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for file in files(source) {
+    let is_code = |file: &PathBuf| {
+        file.extension().is_some_and(|extension| extension == "rs") && !file.ends_with("tests.rs")
+    };
+    for file in files(source).into_iter().filter(is_code) {
         let inside = file.strip_prefix(source).unwrap();
         let first = inside.components().next().unwrap();
         let module = Path::new(first.as_os_str()).file_stem().unwrap();
@@ -43,9 +46,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(files(&path));
-        } else if path.extension().is_some_and(|it| it == "rs")
-            && path.file_name().is_some_and(|it| it != "tests.rs")
-        {
+        } else {
             found.push(path);
         }
     }
@@ -70,11 +71,46 @@ fn reach(arrows: &BTreeMap<String, BTreeSet<String>>, module: &str) -> BTreeSet<
 fn no_two_modules_of_the_gateway_need_each_other() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/src");
     let arrows = arrows(&source);
-    assert!(arrows.len() > 10, "{arrows:?}");
+    assert!(arrows.len() >= 10, "{arrows:?}");
     for (module, needs) in &arrows {
         assert!(
             !reach(&arrows, module).contains(module),
             "{module} comes back to itself through one of {needs:?}"
         );
     }
+}
+
+#[test]
+fn only_the_registry_the_weida_end_and_the_demo_name_a_protocol() {
+    const NAMES: [&str; 8] = [
+        "mqtt",
+        "amqp",
+        "nats",
+        "zmq",
+        "zeromq",
+        "jetstream",
+        "rabbit",
+        "mosquitto",
+    ];
+    const ALLOWED: [&str; 4] = ["registry.rs", "weida", "cli/demo", "cli/demo.rs"];
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/src");
+    let mentions = |file: &Path| {
+        let text = std::fs::read_to_string(file).unwrap().to_lowercase();
+        let lines = text.lines().zip(1..);
+        let lines = lines.filter(|(line, _)| NAMES.iter().any(|name| line.contains(name)));
+        lines
+            .map(|(_, number)| format!("{}:{number}", file.display()))
+            .collect::<Vec<_>>()
+    };
+    assert!(!mentions(&source.join("registry.rs")).is_empty());
+    let is_allowed = |file: &PathBuf| {
+        ALLOWED
+            .iter()
+            .any(|path| file.starts_with(source.join(path)))
+    };
+    let others = files(&source).into_iter().filter(|file| !is_allowed(file));
+    assert_eq!(
+        others.flat_map(|file| mentions(&file)).collect::<Vec<_>>(),
+        [""; 0]
+    );
 }

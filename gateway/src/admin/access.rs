@@ -16,14 +16,14 @@ use axum::response::IntoResponse;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use weida_amqp::amqp10::Certificates;
+use weida_net::ServerTls;
 
 use super::deeds::Deeds;
 use super::door::{Origin, Visitor};
 use super::guesses::{Guesser, Guesses};
 use super::problem::Problem;
-use crate::config::{Role, TokenLine, tokens, valid};
-use crate::state::State;
+use crate::config::{self, Role, TokenLine, tokens};
+use crate::topology::state::State;
 
 /// Who asks, as far as it is proved; the audit log has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub struct Access {
     guesses: Guesses,
     deeds: Deeds,
     /// What the address shows over TLS.
-    certificates: Option<Certificates>,
+    certificates: Option<ServerTls>,
     /// Who runs the process.
     uid: u32,
     /// Set by [`Self::allow_local_dashboard`].
@@ -90,7 +90,7 @@ struct Terms {
 }
 
 impl Terms {
-    fn of(config: &valid::Admin) -> Self {
+    fn of(config: &config::Admin) -> Self {
         let tokens = config.token.as_ref().map(tokens);
         Self {
             // The check has refused a file that is none.
@@ -104,7 +104,7 @@ impl Terms {
 impl Access {
     /// As the configuration says, at an address that shows these certificates.
     #[must_use]
-    pub fn serving(config: &valid::Admin, certificates: Option<Certificates>) -> Arc<Self> {
+    pub fn serving(config: &config::Admin, certificates: Option<ServerTls>) -> Arc<Self> {
         Arc::new(Self {
             certificates,
             terms: ArcSwap::from_pointee(Terms::of(config)),
@@ -118,17 +118,18 @@ impl Access {
     /// Lets a dashboard on this machine use its buttons without a token. Only `quickstart --demo` calls this.
     ///
     /// Has no effect while a token or client certificates are configured.
+    #[cfg(any(test, feature = "demo"))]
     pub(crate) fn allow_local_dashboard(&self) {
         self.local_dashboard.store(true, Ordering::Relaxed);
     }
 
     /// Other tokens, from the next request on.
-    pub fn renew(&self, config: &valid::Admin) {
+    pub fn renew(&self, config: &config::Admin) {
         self.terms.store(Arc::new(Terms::of(config)));
     }
 
     /// What the address shows over TLS.
-    pub(crate) const fn certificates(&self) -> Option<&Certificates> {
+    pub(crate) const fn certificates(&self) -> Option<&ServerTls> {
         self.certificates.as_ref()
     }
 
@@ -429,6 +430,8 @@ impl Refusal {
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::Secret;
+
     use super::super::guesses::MAX_GUESSES;
     use super::*;
 
@@ -436,9 +439,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn gateway_4_a_token_counts_at_the_socket_too() {
         let access = Access::serving(
-            &valid::Admin {
+            &config::Admin {
                 bind: "127.0.0.1:0".parse().unwrap(),
-                token: Some(valid::Secret::new("secret".into())),
+                token: Some(Secret::new("secret")),
                 metrics_auth: false,
                 dashboard: true,
                 socket: None,
@@ -477,7 +480,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn gateway_4_a_web_page_of_another_site_reads_nothing() {
         let access = Access::serving(
-            &valid::Admin {
+            &config::Admin {
                 bind: "127.0.0.1:0".parse().unwrap(),
                 token: None,
                 metrics_auth: false,
@@ -519,7 +522,7 @@ mod tests {
     const HEX: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
     fn roles(text: &str, presented: &str) -> Option<(usize, Role)> {
-        let tokens = tokens(&valid::Secret::new(text.into())).unwrap();
+        let tokens = tokens(&Secret::new(text)).unwrap();
         let terms = Terms {
             tokens,
             probes: false,
@@ -552,7 +555,7 @@ mod tests {
         assert_eq!(roles(&file, "secret"), Some((1, Role::View)));
         assert_eq!(roles(&file, "other"), Some((2, Role::Operate)));
         assert_eq!(roles(&file, HEX), None);
-        let broken = valid::Secret::new(format!("view:{HEX}\noperator:{other}\n"));
+        let broken = Secret::new(format!("view:{HEX}\noperator:{other}\n"));
         assert_eq!(tokens(&broken), Err(2));
         let spaced = format!("# who looks\n\nview:{HEX}\n");
         assert_eq!(roles(&spaced, "secret"), Some((1, Role::View)));
@@ -561,7 +564,7 @@ mod tests {
             ("# nobody\n".to_owned() + "\n#", 1),
             ("one\ntwo".to_owned(), 1),
         ] {
-            assert_eq!(tokens(&valid::Secret::new(text)), Err(line));
+            assert_eq!(tokens(&Secret::new(text)), Err(line));
         }
         assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
     }

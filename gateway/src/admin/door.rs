@@ -17,10 +17,10 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
-use weida_amqp::amqp10::Certificates;
+use weida_net::ServerTls;
 
 use super::wire::{Proof, Stream, Wire};
-use crate::state::{Handler, State};
+use crate::topology::state::State;
 
 /// Answer to one connection too many; the client hears why instead of hanging.
 const FULL: &[u8] =
@@ -76,7 +76,7 @@ impl fmt::Display for Origin {
 pub(super) struct Door {
     socket: Socket,
     /// What whoever comes is shown, where TLS is spoken.
-    certificates: Option<Certificates>,
+    certificates: Option<ServerTls>,
     state: Arc<State>,
     places: Arc<Semaphore>,
     life: Duration,
@@ -102,14 +102,14 @@ impl Door {
     }
 
     /// Speaks TLS.
-    pub(super) fn showing(mut self, certificates: Option<Certificates>) -> Self {
+    pub(super) fn showing(mut self, certificates: Option<ServerTls>) -> Self {
         self.certificates = certificates;
         self
     }
 
     /// Says "full" to one connection. A fresh socket takes these few bytes at once.
     fn turn_away(&mut self, stream: Stream) {
-        self.state.requests().count(Handler::Door, 503);
+        self.state.requests().count_rejected_connection();
         let (_written, socket) = match &stream {
             Either::Left(stream) => (stream.try_write(FULL), socket2::SockRef::from(stream)),
             Either::Right(stream) => (stream.try_write(FULL), socket2::SockRef::from(stream)),
@@ -138,7 +138,7 @@ impl axum::serve::Listener for Door {
             match Arc::clone(&self.places).try_acquire_owned() {
                 Ok(place) => {
                     let visitor = Visitor::new(from);
-                    let tls = self.certificates.as_ref().map(Certificates::acceptor);
+                    let tls = self.certificates.as_ref().map(ServerTls::acceptor);
                     let guest = Guest {
                         stream: Wire::new(stream, tls.as_ref(), &visitor.proof),
                         life: Box::pin(tokio::time::sleep(self.life.min(ASKING_TIME))),

@@ -1,21 +1,21 @@
-//! The admin pages (`gateway.md` 4), on a TCP address and on a Unix socket.
+//! The admin API and the dashboard, served on a TCP address and on a Unix socket.
 //!
-//! They run on a thread of their own with its own little runtime, so a flood of requests cannot slow messages down, and a
-//! busy data path cannot make the process look dead.
+//! The server has a thread and a runtime of its own. A flood of requests therefore cannot slow
+//! messages down, and a busy data path cannot delay a probe.
 //!
-//! | Question | File |
+//! | Area | Modules |
 //! | --- | --- |
-//! | Which pages are there, and who may ask for them? | here, [`description`] |
-//! | What do they answer? | `pages` |
-//! | What do people see? | `dashboard` |
-//! | Who is somebody? | `access`, `guesses` |
-//! | What does a refused request hear? | `problem` |
-//! | Who comes in at all, and how is it spoken to? | `door`, `socket`, `wire` |
-//! | What becomes of a change whose asker hangs up? | `deeds` |
+//! | Endpoints and their description | `handlers`, [`description`], `problem`, `paging` |
+//! | Dashboard | `dashboard` |
+//! | Authentication and roles | `access`, `guesses` |
+//! | Connections and TLS | `door`, `socket`, `wire` |
+//! | Actions that outlive their connection | `deeds` |
 //!
 //! # Limits
-//! 64 connections at once on the address and as many on the socket, 1 request each; one more is answered 503. A request has 2 s to arrive and 1 MiB, a connection
-//! 30 s to live, one that reads events an hour. Ten wrong tokens of one address within a minute, and it hears 429 until the minute
+//!
+//! The address and the socket each serve 64 connections at once, and answer another one with 503.
+//! A request may take 2 s to arrive and have 1 MiB. A connection lasts at most 30 s, or an hour if
+//! it streams events. After ten invalid tokens in a minute, an address gets 429 until the minute
 //! is over.
 
 mod access;
@@ -23,8 +23,8 @@ mod dashboard;
 mod deeds;
 mod door;
 mod guesses;
+mod handlers;
 mod openapi;
-mod pages;
 mod paging;
 mod problem;
 mod requests;
@@ -43,22 +43,21 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{delete, get, post, put};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_amqp::amqp10::Certificates;
+use weida_net::ServerTls;
 
 pub use self::access::Access;
+pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
-pub(crate) use self::pages::process::Status;
 
 use self::door::{Door, Socket, Visitor};
-use self::pages::{
+use self::handlers::{
     brokers, history, letters, listeners, peers, probes, process, routes, sessions, topology,
     watching,
 };
 use self::problem::Problem;
 use self::socket::SocketFile;
-use crate::amqp::tls_files;
-use crate::config::{Role, valid};
-use crate::state::State;
+use crate::config::{self, Role};
+use crate::topology::state::State;
 
 /// Connections at once.
 const MAX_CONNECTIONS: usize = 64;
@@ -100,7 +99,7 @@ pub enum AdminError {
     },
     /// The certificates that it shows.
     #[error("invalid TLS configuration for the admin API")]
-    Tls(#[from] weida_amqp::TlsError),
+    Tls(#[from] weida_net::TlsError),
 }
 
 impl Admin {
@@ -108,7 +107,7 @@ impl Admin {
     ///
     /// # Errors
     /// When the address cannot be bound or no thread can be had.
-    pub fn start(config: &valid::Admin, state: Arc<State>) -> Result<Self, AdminError> {
+    pub fn start(config: &config::Admin, state: Arc<State>) -> Result<Self, AdminError> {
         let failed = |source| AdminError::Address {
             address: config.bind,
             source,
@@ -136,10 +135,7 @@ impl Admin {
             }
         };
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
-        let certificates = config
-            .tls
-            .as_ref()
-            .map(|it| Certificates::read(&tls_files(it)));
+        let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = Access::serving(config, certificates.transpose()?);
         let router = router(&access, Arc::clone(&state), config.dashboard);
         let deeds = Arc::clone(&access);
@@ -255,11 +251,12 @@ async fn serve(
     stop: CancellationToken,
 ) {
     let opened = tokio::net::TcpListener::from_std(listener).map(Socket::Tcp);
-    let local = local.map(|it| tokio::net::UnixListener::from_std(it).map(Socket::Unix));
+    let local =
+        local.map(|listener| tokio::net::UnixListener::from_std(listener).map(Socket::Unix));
     let mut doors = tokio::task::JoinSet::new();
     let both = [
         Some((opened, access.certificates().cloned())),
-        local.map(|it| (it, None)),
+        local.map(|socket| (socket, None)),
     ];
     for (socket, certificates) in both.into_iter().flatten() {
         let socket = match socket {

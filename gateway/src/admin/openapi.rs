@@ -1,10 +1,10 @@
-//! The description of the API, made of what stands at its pages. [gateway 4]
+//! The OpenAPI description, generated from the handlers.
 
 use axum::Json;
 use utoipa::OpenApi;
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 
-use super::pages::{
+use super::handlers::{
     brokers, history, letters, listeners, peers, probes, process, routes, sessions, topology,
     watching,
 };

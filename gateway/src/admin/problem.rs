@@ -4,8 +4,9 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
+use weida_bridge::config::Diagnostic;
 
-use crate::config::Finding;
+use crate::topology::state::DiagnosticSchema;
 
 /// An error response (`application/problem+json`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -21,7 +22,8 @@ pub(crate) struct Problem {
     detail: Option<String>,
     /// Configuration errors, if a configuration was rejected.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    errors: Vec<Finding>,
+    #[schema(value_type = Vec<DiagnosticSchema>)]
+    errors: Vec<Diagnostic>,
 }
 
 impl Problem {
@@ -40,7 +42,7 @@ impl Problem {
         self
     }
 
-    pub(crate) fn errors(mut self, errors: Vec<Finding>) -> Self {
+    pub(crate) fn errors(mut self, errors: Vec<Diagnostic>) -> Self {
         self.errors = errors;
         self
     }

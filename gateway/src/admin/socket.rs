@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use crate::config::valid::AdminSocket;
+use crate::config::AdminSocket;
 
 /// The file of a socket that listens; it goes with its owner.
 #[derive(Debug)]

@@ -1,42 +1,41 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::AnySpec;
+use weida_bridge::config::Secret;
+use weida_bridge::metrics::{self as names, MetricsScope};
 use weida_bridge::pressure::Level;
-use weida_bridge::{ConnectionState, Envelope, Outcome, Topic};
-use weida_bridge::{GatewayId, metrics as names};
+use weida_bridge::status::{BrokerState, BrokerStatus};
+use weida_bridge::{ConnectionState, Envelope, GatewayId, MemoryFabric, Outcome, Topic};
 use weida_core::Fingerprint;
 
+use self::adapter::{SLASHES, Script};
 use super::*;
-use crate::config::valid::Secret;
 use crate::config::{Config, Input, load};
-use crate::grants::Refusals;
-use crate::route::RouteHandle;
-use crate::state::{Bound, SessionInfo};
+use crate::persistence::Kept;
+use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
+use crate::topology::state::ComponentEntry;
 
 const FILE: &str = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
-name = "weida"
-protocol = "weida"
-bind = "127.0.0.1:0"
-[[listen]]
-name = "mqtt"
-protocol = "mqtt"
+[[listener]]
+name = "devices"
+protocol = "fake"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
-publish = ["#"]
+[[broker]]
+name = "b"
+url = "fake://localhost"
 [[route]]
 name = "up"
-from = { listen = "mqtt", filter = "plant/#" }
-to = { weida = "/mqtt", pattern = "publish" }
-delivery = "at-most-once"
+from = { listener = "devices", topics = ["plant/#"] }
+to = { broker = "b" }
 "##;
 
 fn config() -> Config {
@@ -51,34 +50,51 @@ fn config_of(text: &str) -> Config {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
+        adapters: adapter::adapters(),
     };
     load(&input)
-        .unwrap_or_else(|report| panic!("{:#?}", report.findings()))
+        .unwrap_or_else(|report| panic!("{}", report.to_text(false)))
         .0
 }
 
 fn state() -> Arc<State> {
-    state_of(&config())
+    state_of(&config(), None)
 }
 
-fn state_of(config: &Config) -> Arc<State> {
-    let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), None);
-    let refusals = Arc::new(Refusals::new("weida".into()));
-    State::new(
-        "plant-7".into(),
-        Fingerprint::of_spki(b"k"),
-        vec![route],
-        vec![refusals],
-    )
+/// Returns the state of a process whose components are not open yet.
+fn state_of(config: &Config, kept: Option<&Kept>) -> Arc<State> {
+    let key = Fingerprint::of_spki(b"k");
+    let state = State::new("plant-7".into(), key, MetricsScope::default());
+    let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), kept);
+    state.set_routes(vec![route]);
+    state.configure(config);
+    state.reloads().begin(Arc::clone(&config.loaded));
+    state
+}
+
+/// Adds the components of [`FILE`], and returns their script and the broker's status.
+fn open_components(state: &State) -> (Arc<Script>, BrokerStatus) {
+    let cx = MemoryFabric::new().context();
+    let entry = |spec: &AnySpec| ComponentEntry {
+        name: spec.name().into(),
+        adapter: spec.adapter.clone(),
+        handle: spec.build(cx.clone()).now_or_never().unwrap().unwrap().0,
+        status: cx.status.clone(),
+    };
+    state.set_components(config().components.iter().map(entry).collect());
+    (cx.shared(), cx.status)
 }
 
 #[test]
 fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
     let (state, now) = (state(), tokio::time::Instant::now());
+    let (script, broker) = open_components(&state);
+    let connection = broker.connection();
+    connection.set_connected(None);
     let alarms = |seconds| {
         state.look(now + Duration::from_secs(seconds));
         let all = state.pulse().alarms().into_iter();
-        all.map(|it| it.code).collect::<Vec<_>>()
+        all.map(|alarm| alarm.code).collect::<Vec<_>>()
     };
     let sink = state.routes()[0].ends().sink().unwrap();
     sink.set_state(ConnectionState::Reconnecting("refused".into()));
@@ -86,14 +102,86 @@ fn gateway_14_a_stuck_route_bad_files_and_a_failing_store_are_alarms() {
     assert_eq!(alarms(61), ["route_stuck"]);
     sink.set_state(ConnectionState::Connected);
     state.reloads().looked(false);
-    state.set_keeping(|| false);
+    script.store_fails.store(true, Ordering::Relaxed);
     assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
 }
 
-fn admin(token: Option<&str>, metrics_auth: bool) -> valid::Admin {
-    valid::Admin {
+#[test]
+fn a_broker_that_stays_disconnected_is_an_alarm() {
+    let state = state();
+    let connection = open_components(&state).1.connection();
+    connection.set(BrokerState::Connecting, Some("refused".into()));
+    let now = tokio::time::Instant::now();
+    state.look(now + Duration::from_secs(30));
+    assert_eq!(state.pulse().alarms(), []);
+    state.look(now + Duration::from_secs(60));
+    let alarm = &state.pulse().alarms()[0];
+    assert_eq!(
+        [&alarm.code, &alarm.subject, &alarm.message],
+        ["broker_down", "b", "refused"]
+    );
+}
+
+#[test]
+fn no_error_remains_after_a_first_connection_that_succeeds() {
+    let state = state();
+    let connection = open_components(&state).1.connection();
+    let sink = state.routes()[0].ends().sink().unwrap();
+    sink.set_state(ConnectionState::Reconnecting(
+        "the broker was not reached yet".into(),
+    ));
+    state.look(tokio::time::Instant::now());
+    connection.set_connected(None);
+    sink.set_state(ConnectionState::Connected);
+    let status = serde_json::to_string(&Status::of(&state)).unwrap();
+    assert!(!status.contains("not reached"), "{status}");
+}
+
+#[test]
+fn routes_show_their_definition_even_if_disabled() {
+    let disabled = r#"
+[[route]]
+name = "later"
+enabled = false
+from = { listener = "devices", topics = ["office/#"] }
+to = { broker = "b" }
+"#;
+    let state = state_of(&config_of(&format!("{FILE}{disabled}")), None);
+    let server = Admin::start(&admin(Some("secret"), false), state).unwrap();
+    let request = |method, path| {
+        let (code, body) = ask(
+            server.address(),
+            method,
+            path,
+            "authorization: Bearer secret\r\n",
+        );
+        (
+            code,
+            serde_json::from_str::<serde_json::Value>(&body).unwrap(),
+        )
+    };
+    let (_, page) = request("GET", "/api/v1/routes");
+    assert_eq!(
+        page["items"][0]["definition"],
+        serde_json::json!({
+            "name": "up",
+            "from": { "listener": "devices", "topics": ["plant/#"] },
+            "to": { "broker": "b" },
+        })
+    );
+    let (code, later) = request("GET", "/api/v1/routes/later");
+    assert_eq!((code, &later["state"]), (200, &"disabled".into()));
+    assert_eq!(later, page["items"][1]);
+    assert_eq!(
+        request("POST", "/api/v1/routes/later:pause").1["code"],
+        "disabled"
+    );
+}
+
+fn admin(token: Option<&str>, metrics_auth: bool) -> config::Admin {
+    config::Admin {
         bind: "127.0.0.1:0".parse().unwrap(),
-        token: token.map(|token| Secret::new(token.into())),
+        token: token.map(|token| Secret::new(token)),
         metrics_auth,
         dashboard: true,
         socket: None,
@@ -130,12 +218,7 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     let (code, body) = ready("/readyz");
     assert_eq!(code, 503);
     assert!(body.contains("not all listeners are bound"), "{body}");
-    let bound = Bound {
-        name: "weida".into(),
-        protocol: "weida",
-        address: "127.0.0.1:7443".parse().unwrap(),
-    };
-    state.set_bound(vec![bound]);
+    let (script, _) = open_components(&state);
     assert_eq!(ready("/readyz").0, 503);
     state.set_ready();
     assert_eq!(ready("/readyz").0, 200);
@@ -148,12 +231,10 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
         serde_json::Value::Null,
         "status wants its token"
     );
-    let keeps = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let keeping = Arc::clone(&keeps);
-    state.set_keeping(move || keeping.load(std::sync::atomic::Ordering::Relaxed));
+    script.store_fails.store(true, Ordering::Relaxed);
     let (code, body) = ready("/readyz");
     assert_eq!((code, body.contains("the store cannot write")), (503, true));
-    keeps.store(true, std::sync::atomic::Ordering::Relaxed);
+    script.store_fails.store(false, Ordering::Relaxed);
     assert_eq!(ready("/readyz").0, 200);
     let pressure = weida_bridge::Pressure::default();
     state.set_pressure(pressure.clone());
@@ -186,7 +267,7 @@ fn gateway_4_status_is_one_page() {
 #[test]
 fn gateway_6_all_series_exist_from_the_start() {
     let state = state();
-    let text = crate::metrics::render(&state).unwrap();
+    let text = state.render_metrics().unwrap();
     for line in [
         r#"weida_gateway_route_received_total{route="up"} 0"#,
         r#"weida_gateway_route_dropped_total{route="up",cause="queue_full"} 0"#,
@@ -198,7 +279,6 @@ fn gateway_6_all_series_exist_from_the_start() {
         r#"weida_gateway_route_state{route="up",state="broken"} 0.0"#,
         r#"weida_gateway_route_latency_seconds_count{route="up"} 0"#,
         r#"weida_gateway_loop_suppressed_total{route="up",how="via"} 0"#,
-        r#"weida_gateway_listener_refused_total{listener="weida",op="subscribe",cause="not_authorized"} 0"#,
         "weida_gateway_ready 0.0",
     ] {
         assert!(
@@ -219,7 +299,7 @@ fn gateway_6_all_series_exist_from_the_start() {
 /// No name of ours stands on the page that the list of names does not hold.
 #[test]
 fn gateway_6_only_listed_names_are_scraped() {
-    let text = crate::metrics::render(&state()).unwrap();
+    let text = state().render_metrics().unwrap();
     let mut seen = 0;
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let stem = line.split(' ').next().unwrap();
@@ -229,7 +309,9 @@ fn gateway_6_only_listed_names_are_scraped() {
         }
         seen += 1;
         assert!(
-            names::ALL.iter().any(|metric| metric.base_name() == stem),
+            names::ALL
+                .iter()
+                .any(|metric| metric.name.trim_end_matches("_total") == stem),
             "{stem}"
         );
     }
@@ -240,10 +322,7 @@ fn gateway_6_only_listed_names_are_scraped() {
 /// 3 ms later.
 async fn deliver_after(route: &RouteHandle, first: Outcome) {
     let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
-    let (topic, now) = (
-        Topic::new(&weida_mqtt::MQTT, "a"),
-        tokio::time::Instant::now(),
-    );
+    let (topic, now) = (Topic::new(&SLASHES, "a"), tokio::time::Instant::now());
     source.push(None, Envelope::new(topic, vec![0; 10].into(), now));
     source.acks(&mut Vec::new()).await;
     let mut deliveries = Vec::new();
@@ -263,7 +342,7 @@ async fn gateway_6_counts_are_shown() {
     deliver_after(&route, Outcome::Unavailable).await;
     let dropped = Outcome::Dropped(weida_bridge::DropCause::QueueFull);
     route.engine().discard(5, &dropped);
-    let text = crate::metrics::render(&state).unwrap();
+    let text = state.render_metrics().unwrap();
     for line in [
         r#"weida_gateway_route_received_total{route="up"} 2"#,
         r#"weida_gateway_route_received_bytes_total{route="up"} 15"#,
@@ -336,7 +415,7 @@ fn gateway_7_3_the_admin_thread_ends_with_its_owner() {
     let address = server.address();
     let _silent = TcpStream::connect(address).unwrap();
     drop(server);
-    let again = valid::Admin {
+    let again = config::Admin {
         bind: address,
         token: None,
         metrics_auth: false,
@@ -346,61 +425,6 @@ fn gateway_7_3_the_admin_thread_ends_with_its_owner() {
         client_role: Role::Admin,
     };
     assert!(Admin::start(&again, state()).is_ok());
-}
-
-/// What an operator needs to see of the weida side: drops and refusals by cause, unknown ends apart from failures, retries by
-/// what ended the attempt, and the live connections of each binding.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn obs_1_the_weida_side_is_exported() {
-    let state = state();
-    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
-    let identity = weida::Identity::generate().unwrap();
-    let key = identity.fingerprint().unwrap();
-    let any = ([127, 0, 0, 1], 0).into();
-    let binding = runtime.listener().bind_quic(any, identity).await.unwrap();
-    let url = format!("weida://{key}@{}/x", binding.local_addr());
-    state.set_bindings(vec![("weida".into(), Arc::new(binding))]);
-    state.set_runtime(runtime.clone());
-    let shows = |line: &str| {
-        let text = crate::metrics::render(&state).unwrap();
-        assert!(
-            text.lines().any(|it| it == line),
-            "{line} is not in\n{text}"
-        );
-    };
-    let sessions = "weida_gateway_listener_sessions{listener=\"weida\"}";
-    shows(&format!("{sessions} 0.0"));
-    let dialler = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
-    let peer = dialler.peer(weida::Trust::by_address());
-    peer.connect(&url).await.unwrap();
-    // The binding enters it a moment after the dialler heard its HELLO.
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    while state.bindings()[0].1.connection_count() == 0 {
-        assert!(tokio::time::Instant::now() < deadline, "never counted");
-        tokio::task::yield_now().await;
-    }
-    shows(&format!("{sessions} 1.0"));
-    shows("weida_gateway_peer_connections{direction=\"accepted\"} 1.0");
-    shows("weida_gateway_peer_connections{direction=\"dialled\"} 0.0");
-
-    let route = &Arc::clone(&state.routes()[0]);
-    deliver_after(route, Outcome::Unavailable).await;
-    let refusals = &Arc::clone(&state.refusals()[0]);
-    refusals.count(
-        names::RefusedOp::Subscribe,
-        names::RefusedCause::NotAuthorized,
-    );
-    for line in [
-        "route_retries_total{route=\"up\",cause=\"refused\"} 1",
-        "route_indeterminate_total{route=\"up\"} 0",
-        "route_dropped_total{route=\"up\",cause=\"refused_by_destination\"} 0",
-        "route_copies_dropped_total{route=\"up\",cause=\"declined\"} 0",
-        "route_copies_dropped_total{route=\"up\",cause=\"subscriber_queue\"} 0",
-        "route_queued{route=\"up\"} 0.0",
-        "listener_refused_total{listener=\"weida\",op=\"subscribe\",cause=\"not_authorized\"} 1",
-    ] {
-        shows(&format!("weida_gateway_{line}"));
-    }
 }
 
 /// Half a request gives its place back soon: a probe is kept out for moments, not for the life of a connection.
@@ -513,7 +537,7 @@ fn gateway_4_guessing_a_token_ends_after_ten() {
     assert_eq!(status("authorization: Bearer another\r\n"), 429);
     assert_eq!(status("authorization: Bearer secret\r\n"), 429);
     assert_eq!(get(server.address(), "/livez", "").0, 200);
-    let text = crate::metrics::render(&state).unwrap();
+    let text = state.render_metrics().unwrap();
     for (code, count) in [("401", 30), ("429", 2), ("200", 0)] {
         let line = format!(
             "weida_gateway_admin_requests_total{{handler=\"status\",code=\"{code}\"}} {count}"
@@ -592,83 +616,54 @@ fn gateway_4_odd_requests_are_answered_or_closed() {
     }
 }
 
-/// Copies that our grants decline, per topic, as far as topics are remembered.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn obs_1_drops_per_topic_stand_on_the_status_page() {
-    let state = state();
-    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
-    let listener = runtime.listener();
-    let publisher = listener.publisher("/mqtt").unwrap();
-    let publisher = publisher.with_admission(|_| weida::Admission::DeclineCopies);
-    let identity = weida::Identity::generate().unwrap();
-    let key = identity.fingerprint().unwrap();
-    let any = ([127, 0, 0, 1], 0).into();
-    let binding = listener.bind_quic(any, identity).await.unwrap();
-    let subscriber = runtime.subscriber(weida::Trust::by_address());
-    subscriber.subscribe("plant.#").await.unwrap();
-    let url = format!("weida://{key}@{}/mqtt", binding.local_addr());
-    subscriber.connect(&url).await.unwrap();
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    while publisher.filter_count() == 0 {
-        assert!(tokio::time::Instant::now() < deadline, "never subscribed");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    for topic in ["plant.a", "plant.b", "plant.b"] {
-        publisher.publish(topic, "x").unwrap();
-    }
-    state.routes()[0].set_publishers(vec![Arc::new(publisher)].into());
-    let server = Admin::start(&admin(None, false), state).unwrap();
-    let (code, body) = get(server.address(), "/api/v1/status", "");
-    assert_eq!(code, 200);
-    let page: serde_json::Value = serde_json::from_str(&body).unwrap();
-    let shown: Vec<_> = page["routes"][0]["copies_dropped"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|drops| {
-            (
-                drops["topic"].as_str().unwrap(),
-                drops["declined"].as_u64().unwrap(),
-            )
-        })
-        .collect();
-    assert_eq!(shown, [("plant.b", 2), ("plant.a", 1)]);
-}
+#[test]
+fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
+    #[derive(Debug)]
+    struct Declining;
 
-fn session() -> SessionInfo {
-    SessionInfo {
-        number: 7,
-        protocol: "mqtt".into(),
-        listener: Some("mqtt".into()),
-        unproved_id: "a/b".into(),
-        principal: "anonymous".into(),
-        address: None,
-        connected: true,
-        filters: 1,
-        ..SessionInfo::default()
+    impl FanOut for Declining {
+        fn has_subscribers(&self) -> bool {
+            true
+        }
+
+        fn topic_drops(&self) -> Vec<TopicDrops> {
+            let drops = |topic: &str, declined| TopicDrops {
+                topic: topic.into(),
+                declined,
+                ..TopicDrops::default()
+            };
+            vec![drops("plant.a", 1), drops("plant.b", 2)]
+        }
     }
+
+    let (state, fan_out): (_, Arc<dyn FanOut>) = (state(), Arc::new(Declining));
+    state.routes()[0].set_fan_out(Arc::downgrade(&fan_out));
+    let status = serde_json::to_value(Status::of(&state)).unwrap();
+    let worst = &status["routes"][0]["copies_dropped"][0];
+    assert_eq!(
+        (&worst["topic"], &worst["declined"]),
+        (&"plant.b".into(), &2.into())
+    );
+    let series = r#"route_copies_dropped_total{route="up",cause="declined"} 3"#;
+    assert!(state.render_metrics().unwrap().contains(series));
 }
 
 /// Sessions are ended by whoever has the token, and by nobody where there is none.
 #[test]
 fn gateway_4_an_operator_ends_sessions() {
     let state = state();
-    let (tells, told) = std::sync::mpsc::channel();
-    state.add_end_sessions(move |number, purge| {
-        tells.send((number, purge)).unwrap();
-        1
-    });
-    state.add_sessions(|| vec![session()]);
+    let (script, _) = open_components(&state);
+    let ended = || std::mem::take(&mut *script.ended.lock().unwrap());
     let bearer = "authorization: Bearer sesame\r\n";
     let open = Admin::start(&admin(None, false), Arc::clone(&state)).unwrap();
     let page = "/api/v1/sessions/7";
     assert_eq!(ask(open.address(), "DELETE", page, bearer).0, 403);
     let server = Admin::start(&admin(Some("sesame"), false), state).unwrap();
     assert_eq!(ask(server.address(), "DELETE", page, "").0, 401);
-    assert!(told.try_recv().is_err(), "nobody was asked");
+    assert_eq!(ended(), []);
     let (code, body) = ask(server.address(), "DELETE", page, bearer);
     assert_eq!((code, body.as_str()), (200, r#"{"ended":1}"#));
-    assert_eq!(told.recv().unwrap(), (7, false));
+    assert_eq!(ended(), [(7, false)]);
     let (code, _) = ask(
         server.address(),
         "DELETE",
@@ -676,9 +671,10 @@ fn gateway_4_an_operator_ends_sessions() {
         bearer,
     );
     assert_eq!(code, 200);
-    assert_eq!(told.recv().unwrap(), (7, true));
+    assert_eq!(ended(), [(7, true)]);
 }
 
+mod adapter;
 mod certified;
 mod described;
 mod letters;
@@ -720,7 +716,7 @@ fn gateway_5_the_dashboard_is_whole_and_asks_nobody_else() {
         }
     }
     assert_eq!(known.len(), 12, "{known:?}");
-    let without = valid::Admin {
+    let without = config::Admin {
         dashboard: false,
         ..admin(None, false)
     };

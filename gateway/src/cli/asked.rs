@@ -1,5 +1,6 @@
-//! Which gateway a command asks, and what opens its pages: the Unix socket of the configuration first, then its address with a
-//! token. `[gateway.md 3]`
+//! The client of the admin API. It finds the gateway and its token, and reports failures.
+//!
+//! A method that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,23 +10,28 @@ use clap::Args;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::http::{self, Answer, HttpError, Method, Place};
-use super::proofs::Proofs;
+use super::http::{self, Answer, HttpError, Method, Place, TlsFiles};
 use super::{Common, INVALID, UNREACHABLE, USAGE, terminal};
-use crate::config::valid::Secret;
-use crate::config::{Input, admin_place};
+use crate::config::{Input, Secret, admin_place, token_digest};
+use crate::registry;
 
+/// The arguments that select a gateway.
 #[derive(Debug, Args)]
 pub(super) struct At {
     /// Admin API URL: http://HOST:PORT or https://HOST:PORT. Default: the admin socket or address
     /// in the configuration.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, global = true, value_name = "URL")]
     url: Option<String>,
     /// File that contains the admin token. Default: the token in the configuration.
-    #[arg(long, value_name = "FILE", env = "WEIDA_GATEWAY_TOKEN_FILE")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "WEIDA_GATEWAY_TOKEN_FILE"
+    )]
     token_file: Option<PathBuf>,
     #[command(flatten)]
-    proofs: Proofs,
+    tls: TlsFiles,
 }
 
 impl At {
@@ -33,12 +39,12 @@ impl At {
         Self {
             url: Some(url.to_owned()),
             token_file: token_file.map(Path::to_owned),
-            proofs: Proofs::default(),
+            tls: TlsFiles::default(),
         }
     }
 }
 
-/// Which gateway, and what opens its pages.
+/// A client for one gateway.
 pub(super) struct Asked {
     place: Place,
     pub(super) token: Option<Zeroizing<String>>,
@@ -48,8 +54,8 @@ impl Asked {
     pub(super) fn new(common: &Common, at: &At) -> Result<Self, u8> {
         let token = at.token_file.as_deref().map(token_in).transpose()?;
         let (place, own) = match &at.url {
-            Some(url) => (Place::Url(url.clone(), at.proofs.clone()), None),
-            None => configured(common, &at.proofs)?,
+            Some(url) => (Place::Url(url.clone(), at.tls.clone()), None),
+            None => configured(common, &at.tls)?,
         };
         if let Place::Url(url, _) = &place
             && let Err(error) = http::host(url)
@@ -72,22 +78,46 @@ impl Asked {
     }
 
     fn ask(&self, method: Method<'_>, page: &str) -> Result<Answer, HttpError> {
-        let token = self.token.as_ref().map(|it| it.as_str());
+        let token = self.token.as_ref().map(|token| token.as_str());
         http::ask(&self.place, method, page, token)
     }
 
-    /// The JSON of a page, or the exit code after saying why there is none.
-    pub(super) fn json(&self, method: Method<'_>, page: &str) -> Result<Value, u8> {
-        let answer = self.ask(method, page).map_err(|it| self.unreachable(&it))?;
-        let json = serde_json::from_str::<Value>(&answer.body).ok();
-        match (answer.status, json) {
-            (200..300, Some(json)) => Ok(json),
-            (_, Some(problem)) if problem["code"].is_string() => Err(said(&problem)),
+    /// Returns the JSON response to a request.
+    pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, u8> {
+        let result = self.try_json(method, path)?;
+        result.map_err(|problem| report_problem(&problem))
+    }
+
+    /// Returns the JSON response to a request, or the problem document, which it does not print.
+    pub(super) fn try_json(
+        &self,
+        method: Method<'_>,
+        path: &str,
+    ) -> Result<Result<Value, Value>, u8> {
+        let answer = self
+            .ask(method, path)
+            .map_err(|error| self.unreachable(&error))?;
+        match (answer.status, serde_json::from_str::<Value>(&answer.body)) {
+            (200..300, Ok(json)) => Ok(Ok(json)),
+            (_, Ok(problem)) if problem["code"].is_string() => Ok(Err(problem)),
             _ => Err(self.refused(&answer)),
         }
     }
 
-    /// Why a page was not shown, and what to do.
+    /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
+    pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
+        let (mut items, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let page = self.json(Method::Get, &format!("{path}?limit=1000{filter}{cursor}"))?;
+            items.extend_from_slice(list(&page["items"]));
+            match page["cursor"].as_str() {
+                Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
+                None => return Ok(items),
+            }
+        }
+    }
+
+    /// Explains an error status, with advice.
     pub(super) fn why(&self, answer: &Answer) -> String {
         let place = &self.place;
         match (answer.status, &self.token) {
@@ -122,32 +152,48 @@ impl Asked {
     }
 }
 
-/// Says what the gateway says.
-fn said(problem: &Value) -> u8 {
-    let (title, detail) = (plain(&problem["title"]), plain(&problem["detail"]));
-    let code = match detail.is_empty() {
-        true => terminal::fail_with(title),
-        false => terminal::fail_with(format!("{title}: {detail}")),
-    };
-    for error in list(&problem["errors"]) {
-        let line = error["line"].as_u64().unwrap_or_default();
-        let (file, message) = (plain(&error["file"]), plain(&error["message"]));
-        terminal::note(format!("{file}:{line}: {message}"));
+/// Prints a problem document with its diagnostics, and returns the exit code.
+pub(super) fn report_problem(problem: &Value) -> u8 {
+    for diagnostic in list(&problem["errors"]) {
+        let [file, severity, code, message, help] =
+            ["file", "severity", "code", "message", "help"].map(|key| plain(&diagnostic[key]));
+        let position = match diagnostic["line"].as_u64() {
+            _ if file.is_empty() => file,
+            None | Some(0) => format!("{file}: "),
+            Some(line) => format!("{file}:{line}:{}: ", diagnostic["col"]),
+        };
+        terminal::note(format!("{position}{severity}[{code}]: {message}"));
+        if !help.is_empty() {
+            terminal::note(format!("   = help: {help}"));
+        }
     }
-    code
+    match (plain(&problem["title"]), plain(&problem["detail"])) {
+        (title, detail) if detail.is_empty() => terminal::fail_with(title),
+        (title, detail) => terminal::fail_with(format!("{title}: {detail}")),
+    }
 }
 
+/// Encodes text for use in a path segment or a query value.
+pub(super) fn percent_encode(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).into(),
+        _ => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+/// Returns the items of a JSON array, or none for any other value.
 pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// A text without anything that a terminal would obey.
+/// Returns a JSON string without control characters, which a terminal would interpret.
 pub(super) fn plain(value: &Value) -> String {
     let text = value.as_str().unwrap_or_default();
-    text.chars().filter(|it| !it.is_control()).collect()
+    text.chars().filter(|symbol| !symbol.is_control()).collect()
 }
 
-/// The token in a file, without the newline at its end.
+/// Reads the token from a file, without the trailing newline.
 fn token_in(file: &Path) -> Result<Zeroizing<String>, u8> {
     let fail =
         |why: &dyn Display| terminal::fail_with(format!("--token-file {}: {why}", file.display()));
@@ -163,18 +209,22 @@ fn token_in(file: &Path) -> Result<Zeroizing<String>, u8> {
     }
 }
 
-/// The socket of the configuration when somebody serves it, else its address; and its token where the file has the token itself. The
-/// rest of the file may be wrong: the process that runs has another one. Where it listens everywhere, loopback reaches it. Never a
-/// guess: another gateway may be there.
-fn configured(common: &Common, proofs: &Proofs) -> Result<(Place, Option<Zeroizing<String>>), u8> {
-    let place = admin_place(&Input::from_process(common.running_file()));
-    // A digest of the token opens nothing, and neither do lines of them.
-    let is_token = |token: &Secret| {
-        let mut bytes = token.reveal().bytes();
-        token.digest().is_none() && bytes.all(|it| it.is_ascii_graphic() && it != b':')
-    };
-    let token = place.token.filter(is_token);
-    let token = token.map(|token| Zeroizing::new(token.reveal().to_owned()));
+/// Returns `admin.token` unless it holds digests of tokens, which are of no use to a client.
+pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
+    let mut bytes = token.expose().bytes();
+    let is_token =
+        token_digest(token).is_none() && bytes.all(|byte| byte.is_ascii_graphic() && byte != b':');
+    is_token.then(|| Zeroizing::new(token.expose().to_owned()))
+}
+
+/// Finds the gateway and its token in the configuration: the admin socket if it accepts a
+/// connection, otherwise the admin address. The rest of the file may be invalid.
+fn configured(common: &Common, tls: &TlsFiles) -> Result<(Place, Option<Zeroizing<String>>), u8> {
+    let place = admin_place(&Input::from_process(
+        common.running_file(),
+        registry::adapters(),
+    ));
+    let token = place.token.as_ref().and_then(client_token);
     if let Some(socket) = place.socket
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()
     {
@@ -204,5 +254,5 @@ fn configured(common: &Common, proofs: &Proofs) -> Result<(Place, Option<Zeroizi
         false => "http",
     };
     let url = format!("{scheme}://{bind}");
-    Ok((Place::Url(url, proofs.clone()), token))
+    Ok((Place::Url(url, tls.clone()), token))
 }

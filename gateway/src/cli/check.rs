@@ -1,14 +1,14 @@
-//! `check`: parse and validate everything, without network unless `--connect` or `--diff` ask for it. `[gateway.md 3]`
+//! `check`: validates the configuration. Only `--connect` and `--diff` use the network.
 
-mod connect;
+pub(super) mod connect;
 mod diff;
-mod guarantee;
+pub(super) mod guarantee;
 
 use clap::{Args, ValueEnum};
 
-use super::{Common, INVALID, OK, terminal};
-use crate::adapters;
-use crate::config::{Input, default_file, json_schema, judge_series, load_for, summary};
+use super::{Common, INVALID, OK, input, terminal};
+use crate::config::{check_series, default_file, json_schema, load, summary};
+use crate::registry;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -21,14 +21,14 @@ pub(super) struct Arguments {
     /// Accept limits that add up to more memory than is available.
     #[arg(long)]
     allow_overcommit: bool,
-    /// Also test the connection and login to each MQTT, AMQP and NATS broker.
+    /// Also log in to each broker, and verify the queues, exchanges and streams of its routes.
     #[arg(long, conflicts_with = "schema")]
     connect: bool,
     /// Also compare with the running gateway at this admin URL: list the changes, and which of them
     /// need a restart.
     #[arg(long, value_name = "URL", conflicts_with = "schema")]
     diff: Option<String>,
-    /// File that contains the admin token for `--diff`.
+    /// File that contains the admin token for `--diff`. Default: the token in the configuration.
     #[arg(long, value_name = "FILE", env = "WEIDA_GATEWAY_TOKEN_FILE")]
     token_file: Option<std::path::PathBuf>,
     /// Print the JSON Schema of the configuration file and exit.
@@ -40,7 +40,7 @@ pub(super) struct Arguments {
 }
 
 impl Arguments {
-    /// What `check` does without arguments, or with `--connect`.
+    /// Returns the arguments of `check`, or of `check --connect`.
     pub(super) const fn plain(connect: bool) -> Self {
         Self {
             format: Format::Text,
@@ -65,27 +65,27 @@ enum Format {
 
 pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     if arguments.schema {
-        return terminal::out(format!("{:#}", json_schema()));
+        return terminal::out(format!("{:#}", json_schema(&registry::adapters())));
     }
     if arguments.print_default {
-        return terminal::out(default_file().trim_end());
+        return terminal::out(default_file(&registry::adapters()).trim_end());
     }
-    let mut input = Input::from_process(common.file());
+    let mut input = input(common.file());
     input.allow_overcommit = arguments.allow_overcommit;
-    let (config, mut report) = match load_for(&input, adapters::refused) {
-        Ok((config, report)) => (Some(config), report),
+    let (config, report) = match load(&input) {
+        Ok((config, mut report)) => {
+            check_series(&config, &mut report);
+            (Some(config), report)
+        }
         Err(report) => (None, report),
     };
-    let series = config.as_ref().map_or(0, adapters::series);
-    judge_series(series, &mut report);
     let report = if arguments.strict {
         report.strict()
     } else {
         report
     };
     let code = if report.has_errors() { INVALID } else { OK };
-    let told = match arguments.format {
-        // A result that could not be written is none, whatever it was.
+    let code = match arguments.format {
         Format::Json => terminal::out(report.to_json()).max(code),
         Format::Text => {
             terminal::report(&report);
@@ -93,7 +93,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
                 (OK, Some(config)) => {
                     let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
                     lines.push(format!(
-                        "{}: valid; {}; {series} series in `/metrics`",
+                        "{}: valid; {}",
                         input.file.display(),
                         summary(config)
                     ));
@@ -103,8 +103,8 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             }
         }
     };
-    let Some(config) = config.filter(|_| told == OK) else {
-        return told;
+    let Some(config) = config.filter(|_| code == OK) else {
+        return code;
     };
     if let Some(url) = &arguments.diff {
         let at = super::asked::At::new(url, arguments.token_file.as_deref());

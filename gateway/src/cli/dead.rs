@@ -1,11 +1,11 @@
-//! `routes dead` and `routes replay`: messages that nobody took, and messages that should come again. `[gateway.md 3]`
+//! `routes dead`: inspects, replays and discards the dead letters of a running gateway.
 
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::asked::{Asked, list, plain};
+use super::asked::{Asked, percent_encode, plain};
 use super::http::Method;
-use super::{OK, terminal};
+use super::{OK, USAGE, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -45,7 +45,7 @@ pub(super) fn run(asked: &Asked, command: &Command) -> Result<u8, u8> {
     match command {
         Command::List { name, json } => list_all(asked, name, *json),
         Command::Show { id } => {
-            let page = format!("/api/v1/deadletters/{}?payload=1", spelled(id));
+            let page = format!("/api/v1/deadletters/{}?payload=1", percent_encode(id));
             let letter = asked.json(Method::Get, &page)?;
             Ok(terminal::out(format!("{letter:#}")))
         }
@@ -54,29 +54,38 @@ pub(super) fn run(asked: &Asked, command: &Command) -> Result<u8, u8> {
     }
 }
 
-/// Text as a part of a path or query.
-pub(super) fn spelled(text: &str) -> String {
-    text.bytes()
-        .map(|byte| match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => {
-                char::from(byte).to_string()
-            }
-            other => format!("%{other:02X}"),
-        })
-        .collect()
-}
-
 fn act(asked: &Asked, name: &str, id: Option<&str>, action: &str) -> Result<u8, u8> {
-    let page = match id {
-        Some(id) => format!("/api/v1/deadletters/{}:{action}", spelled(id)),
-        None => format!("/api/v1/deadletters:{action}?route={}", spelled(name)),
+    let path = match id {
+        Some(id) => {
+            let id = full_id(name, id).map_err(|error| {
+                terminal::fail_with(error);
+                USAGE
+            })?;
+            format!("/api/v1/deadletters/{}:{action}", percent_encode(&id))
+        }
+        None => format!(
+            "/api/v1/deadletters:{action}?route={}",
+            percent_encode(name)
+        ),
     };
-    let done = asked.json(Method::Post(""), &page)?;
-    Ok(terminal::out(told(&done, action)))
+    let result = asked.json(Method::Post(""), &path)?;
+    Ok(terminal::out(summary(&result, action)))
 }
 
-/// What an answer with a number of messages says.
-pub(super) fn told(done: &Value, action: &str) -> String {
+/// Returns the ID in the form `ROUTE.NUMBER`. The argument may omit the route, but must not name
+/// another one.
+fn full_id(route: &str, id: &str) -> Result<String, String> {
+    match id.rsplit_once('.') {
+        None => Ok(format!("{route}.{id}")),
+        Some((owner, _)) if owner == route => Ok(id.to_owned()),
+        Some((owner, _)) => Err(format!(
+            "the dead letter {id:?} belongs to the route {owner:?}, not to {route:?}"
+        )),
+    }
+}
+
+/// Formats the response to a replay or discard request.
+pub(super) fn summary(done: &Value, action: &str) -> String {
     let messages = done["messages"].as_u64().unwrap_or_default();
     let plural = if messages == 1 { "" } else { "s" };
     match action {
@@ -86,19 +95,8 @@ pub(super) fn told(done: &Value, action: &str) -> String {
 }
 
 fn list_all(asked: &Asked, name: &str, as_json: bool) -> Result<u8, u8> {
-    let (mut letters, mut cursor) = (Vec::new(), String::new());
-    loop {
-        let page = format!(
-            "/api/v1/deadletters?limit=1000&route={}{cursor}",
-            spelled(name)
-        );
-        let page = asked.json(Method::Get, &page)?;
-        letters.extend_from_slice(list(&page["items"]));
-        match page["cursor"].as_str() {
-            Some(next) => cursor = format!("&cursor={}", spelled(next)),
-            None => break,
-        }
-    }
+    let filter = format!("&route={}", percent_encode(name));
+    let letters = asked.all_pages("/api/v1/deadletters", &filter)?;
     if as_json {
         let all = json!({ "schema": 1, "deadletters": letters });
         return Ok(terminal::out(all));
@@ -116,4 +114,16 @@ fn list_all(asked: &Asked, name: &str, as_json: bool) -> Result<u8, u8> {
         ))
     });
     Ok(lines.max().unwrap_or(OK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_must_belong_to_the_named_route() {
+        assert_eq!(full_id("up", "up.7").unwrap(), "up.7");
+        assert_eq!(full_id("up", "7").unwrap(), "up.7");
+        assert!(full_id("up", "down.7").is_err());
+    }
 }

@@ -8,6 +8,7 @@ mod amqp;
 mod clients;
 mod mqtt;
 mod nats;
+pub(super) mod quickstart;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::convert::Infallible;
@@ -23,8 +24,8 @@ use weida_bridge::metrics::RouteState;
 
 use self::clients::{ClientError, Receiver, Sender};
 use super::terminal;
-use crate::route::RouteHandle;
-use crate::state::State;
+use crate::topology::route::RouteHandle;
+use crate::topology::state::State;
 
 /// How long a flow may go without delivering a message.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,15 +38,15 @@ const PAYLOAD: &str = "21.5";
 
 /// The addresses that clients connect to.
 #[derive(Debug, Clone)]
-pub(super) struct Endpoints {
-    pub(super) mqtt: SocketAddr,
+struct Endpoints {
+    mqtt: SocketAddr,
     /// A `weida://` URL with the gateway's fingerprint.
-    pub(super) weida: String,
+    weida: String,
     /// Present in a demo configuration only, as is `zmq`.
-    pub(super) amqp: Option<SocketAddr>,
-    pub(super) zmq: Option<SocketAddr>,
+    amqp: Option<SocketAddr>,
+    zmq: Option<SocketAddr>,
     /// The server named by `--nats`.
-    pub(super) nats: Option<SocketAddr>,
+    nats: Option<SocketAddr>,
 }
 
 /// A received message.
@@ -58,13 +59,13 @@ struct Message {
 /// A flow that has stopped delivering messages.
 #[derive(Debug, thiserror::Error)]
 #[error("demo flow {route} failed: {reason}")]
-pub(super) struct FlowError {
+struct FlowError {
     route: &'static str,
     reason: String,
 }
 
 /// The flows of a running demo.
-pub(super) struct Demo {
+struct Demo {
     state: Arc<State>,
     flows: Vec<Flow>,
 }
@@ -91,7 +92,7 @@ struct Progress {
 
 impl Demo {
     /// Returns `None` if the gateway lacks a listener that the demo needs.
-    pub(super) fn new(endpoints: &Endpoints, state: Arc<State>) -> Option<Self> {
+    fn new(endpoints: &Endpoints, state: Arc<State>) -> Option<Self> {
         let (mqtt, amqp, weida) = (endpoints.mqtt, endpoints.amqp?, &endpoints.weida);
         let flow = |route, sender, topic, millis, receiver| Flow {
             route,
@@ -148,7 +149,7 @@ impl Demo {
     }
 
     /// Runs all flows until one fails. Never returns once the gateway is shutting down.
-    pub(super) async fn run(&self) -> FlowError {
+    async fn run(&self) -> FlowError {
         let flows = self.flows.iter();
         let (error, ..) = select_all(flows.map(|flow| Box::pin(flow.run(&self.state)))).await;
         if self.state.is_draining() {
@@ -158,7 +159,7 @@ impl Demo {
     }
 
     /// Waits until every flow has delivered a message, and returns the first one of each.
-    pub(super) async fn samples(&self) -> Vec<Sample<'_>> {
+    async fn samples(&self) -> Vec<Sample<'_>> {
         loop {
             if let Some(samples) = self.flows.iter().map(Flow::sample).collect() {
                 return samples;
@@ -168,7 +169,7 @@ impl Demo {
     }
 
     /// Prints the message counts every 10 seconds during the first minute, then once a minute.
-    pub(super) async fn print_progress(&self) -> Infallible {
+    async fn print_progress(&self) -> Infallible {
         let mut seconds = 0;
         loop {
             let step = if seconds < 60 { 10 } else { 60 };
@@ -260,10 +261,7 @@ impl Flow {
         };
         // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway knows when they are in place.
         let has_subscriber = match self.receiver {
-            Receiver::Weida(_) => {
-                let mut publishers = route.publishers().iter();
-                publishers.any(|publisher| publisher.subscriber_count() > 0)
-            }
+            Receiver::Weida(_) => route.has_subscribers(),
             Receiver::Zmq(_) => {
                 let mut sessions = state.sessions().into_iter();
                 sessions.any(|session| session.protocol == "zmq" && session.filters > 0)
@@ -324,13 +322,13 @@ async fn stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> 
 }
 
 /// The first message that a flow delivered.
-pub(super) struct Sample<'a> {
+struct Sample<'a> {
     flow: &'a Flow,
     message: &'a Message,
 }
 
 impl Sample<'_> {
-    pub(super) fn to_json(&self) -> serde_json::Value {
+    fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "from": self.flow.sender.protocol(),
             "to": self.flow.receiver.protocol(),

@@ -1,59 +1,79 @@
-//! One HTTP/1.1 request over TCP, TLS or a Unix socket: all that commands need of the admin pages.
+//! Blocking HTTP requests to the admin API, over TCP, TLS or a Unix socket.
 
 use std::fmt;
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::proofs::Proofs;
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1;
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST};
+use hyper::{Request, Uri};
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+use weida_bridge::config::ClientTlsConfig;
 
-/// How long a connect, and each read or write, may take.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// A reload is answered when it is done.
-const LONG: Duration = Duration::from_secs(20);
-/// Largest answer that is read.
-const MAX_ANSWER_BYTES: u64 = 8 * 1024 * 1024;
+/// The time limit of a request that only reads.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit of other requests. A reload responds only when it has finished.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// A status code and the body.
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The status code and body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) body: String,
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HttpError {
-    /// Only `http://HOST:PORT` and `https://HOST:PORT` are understood.
     #[error("invalid URL {url:?}: expected http://HOST:PORT or https://HOST:PORT")]
-    Url {
-        /// As given.
-        url: String,
-    },
-    /// Nobody answers there.
-    #[error("request to {host} failed")]
-    Io {
-        /// Where.
-        host: String,
-        /// Why.
-        source: io::Error,
-    },
-    /// Somebody answers who speaks no HTTP.
-    #[error("{host} did not return a valid HTTP response")]
-    NotHttp {
-        /// Where.
-        host: String,
-    },
+    Url { url: String },
+    #[error("request to {place} failed")]
+    Request { place: String, source: BoxError },
 }
 
-/// Where the admin pages are.
+/// The TLS arguments for an `https` URL.
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct TlsFiles {
+    /// CA certificates (PEM) that verify the gateway's certificate. Required for an https URL.
+    #[arg(long, global = true, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Client certificate (PEM) to authenticate with instead of a token.
+    #[arg(long, global = true, value_name = "FILE", requires = "key_file")]
+    cert_file: Option<PathBuf>,
+    /// Private key (PEM) of the client certificate.
+    #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
+    key_file: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    fn connector(&self) -> Result<TlsConnector, BoxError> {
+        let ca_file = self.ca_file.clone();
+        let config = ClientTlsConfig {
+            ca_file: Some(ca_file.ok_or("an https URL requires `--ca-file`")?.into()),
+            cert_file: self.cert_file.clone().map(Into::into),
+            key_file: self.key_file.clone().map(Into::into),
+            ..ClientTlsConfig::default()
+        };
+        Ok(Arc::new(weida_net::tls::client_config(Some(&config), &[])?).into())
+    }
+}
+
+/// The location of an admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Place {
-    /// `http://HOST:PORT` or `https://HOST:PORT`, and what is proved there.
-    Url(String, Proofs),
-    /// A Unix socket.
+    /// `http://HOST:PORT` or `https://HOST:PORT`.
+    Url(String, TlsFiles),
     Socket(PathBuf),
 }
 
@@ -66,154 +86,109 @@ impl fmt::Display for Place {
     }
 }
 
-/// What to do with a page.
+/// A request method.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Method<'a> {
     Get,
-    /// With a JSON document, or nothing.
+    /// With a JSON body, which may be empty.
     Post(&'a str),
+    Delete,
 }
 
-trait Stream: Read + Write {}
-impl<T: Read + Write> Stream for T {}
-
-/// Asks for `path` there.
+/// Sends one request on a new connection. Must not be called from an async task.
 pub(super) fn ask(
     place: &Place,
     method: Method<'_>,
     path: &str,
     token: Option<&str>,
 ) -> Result<Answer, HttpError> {
-    let (word, body, patience) = match method {
-        Method::Get => ("GET", "", PATIENCE),
-        Method::Post(body) => ("POST", body, LONG),
-    };
     let host = match place {
-        Place::Url(url, _) => host(url)?.to_owned(),
-        Place::Socket(_) => "localhost".to_owned(),
+        Place::Url(url, _) => host(url)?,
+        Place::Socket(_) => "localhost",
     };
-    let io = |source| HttpError::Io {
-        host: match place {
-            Place::Url(..) => host.clone(),
-            Place::Socket(path) => path.display().to_string(),
-        },
+    let (request, body, limit) = match method {
+        Method::Get => (Request::get(path), "", READ_TIMEOUT),
+        Method::Delete => (Request::delete(path), "", ACTION_TIMEOUT),
+        Method::Post(body) => {
+            let request = Request::post(path).header(CONTENT_TYPE, "application/json");
+            (request, body, ACTION_TIMEOUT)
+        }
+    };
+    let mut request = request.header(HOST, host).header(CONNECTION, "close");
+    if let Some(token) = token {
+        request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let run = || -> Result<Answer, BoxError> {
+        let request = request.body(Full::from(body.to_owned()))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let exchange = Box::pin(connect_and_send(place, host, request));
+        let result = runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
+        // Dropping the runtime would wait for a name lookup that hangs.
+        runtime.shutdown_background();
+        result.map_err(|_| format!("no response within {limit:?}"))?
+    };
+    run().map_err(|source| HttpError::Request {
+        place: place.to_string(),
         source,
-    };
-    let mut stream = open(place, &host, patience).map_err(io)?;
-    let token = token.map_or_else(String::new, |it| format!("Authorization: Bearer {it}\r\n"));
-    let length = match method {
-        Method::Get => String::new(),
-        Method::Post(_) => format!(
-            "Content-Type: application/json\r\nContent-Length: {}\r\n",
-            body.len()
-        ),
-    };
-    let request = format!(
-        "{word} {path} HTTP/1.1\r\nHost: {host}\r\n{token}{length}Connection: close\r\n\r\n{body}"
-    );
-    stream.write_all(request.as_bytes()).map_err(io)?;
-    let mut answer = Vec::new();
-    stream
-        .take(MAX_ANSWER_BYTES)
-        .read_to_end(&mut answer)
-        .map_err(io)?;
-    parse(&answer).ok_or(HttpError::NotHttp { host })
+    })
 }
 
-fn open(place: &Place, host: &str, patience: Duration) -> io::Result<Box<dyn Stream>> {
+async fn connect_and_send(
+    place: &Place,
+    host: &str,
+    request: Request<Full<Bytes>>,
+) -> Result<Answer, BoxError> {
     match place {
-        Place::Url(url, proofs) => {
-            let stream = connect(host)?;
-            stream.set_read_timeout(Some(patience))?;
-            stream.set_write_timeout(Some(PATIENCE))?;
-            match url.starts_with("https:") {
-                true => Ok(Box::new(proofs.over(stream, host)?)),
-                false => Ok(Box::new(stream)),
-            }
+        Place::Socket(path) => send(UnixStream::connect(path).await?, request).await,
+        Place::Url(url, files) if url.starts_with("https:") => {
+            let stream = TcpStream::connect(host).await?;
+            let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+            let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
+            send(files.connector()?.connect(name, stream).await?, request).await
         }
-        Place::Socket(path) => {
-            let stream = UnixStream::connect(path)?;
-            stream.set_read_timeout(Some(patience))?;
-            stream.set_write_timeout(Some(PATIENCE))?;
-            Ok(Box::new(stream))
-        }
+        Place::Url(..) => send(TcpStream::connect(host).await?, request).await,
     }
 }
 
-/// `HOST:PORT` of `http://HOST:PORT`, or of `https`.
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Full<Bytes>>,
+) -> Result<Answer, BoxError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut response = std::pin::pin!(async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+        Ok(Answer {
+            status: head.status.as_u16(),
+            body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        })
+    });
+    tokio::select! {
+        answer = &mut response => answer,
+        // The response is complete or has failed by now, and reports the connection's error.
+        _ = connection => response.await,
+    }
+}
+
+/// Returns the `HOST:PORT` of an admin URL, which must consist of nothing else but its scheme.
 pub(super) fn host(url: &str) -> Result<&str, HttpError> {
-    let is_host = |text: &str| {
-        let Some((name, port)) = text.rsplit_once(':') else {
-            return false;
-        };
-        let bare = name.starts_with('[') || !name.contains(':');
-        !name.is_empty()
-            && bare
-            && port.parse::<u16>().is_ok_and(|port| port != 0)
-            && !name.contains(|c: char| "/@?#".contains(c) || c.is_whitespace() || c.is_control())
+    let is_host_and_port = |authority: &&str| {
+        let uri = Uri::builder().authority(*authority).build();
+        uri.is_ok_and(|uri| {
+            uri.port_u16().is_some_and(|port| port != 0)
+                && uri.host().is_some_and(|host| !host.is_empty())
+                && !authority.contains('@')
+        })
     };
     url.strip_prefix("http://")
         .or_else(|| url.strip_prefix("https://"))
         .map(|rest| rest.strip_suffix('/').unwrap_or(rest))
-        .filter(|text| is_host(text))
+        .filter(is_host_and_port)
         .ok_or_else(|| HttpError::Url {
             url: url.to_owned(),
         })
-}
-
-fn connect(host: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::from(io::ErrorKind::NotFound);
-    for address in host.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-fn parse(answer: &[u8]) -> Option<Answer> {
-    let split = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(&answer[..split]).ok()?;
-    let mut lines = head.split("\r\n");
-    let mut words = lines.next()?.split(' ');
-    if !words.next()?.starts_with("HTTP/1.") {
-        return None;
-    }
-    let status = words.next()?.parse().ok()?;
-    let chunked = lines.any(|line| {
-        let line = line.to_ascii_lowercase();
-        line.starts_with("transfer-encoding:") && line.contains("chunked")
-    });
-    let body = &answer[split + 4..];
-    let body = if chunked {
-        unchunk(body)?
-    } else {
-        body.to_owned()
-    };
-    Some(Answer {
-        status,
-        body: String::from_utf8_lossy(&body).into_owned(),
-    })
-}
-
-fn unchunk(mut rest: &[u8]) -> Option<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let end = rest.windows(2).position(|two| two == b"\r\n")?;
-        let size = std::str::from_utf8(&rest[..end])
-            .ok()?
-            .split(';')
-            .next()?
-            .trim();
-        let size = usize::from_str_radix(size, 16).ok()?;
-        rest = rest.get(end + 2..)?;
-        if size == 0 {
-            return Some(body);
-        }
-        body.extend_from_slice(rest.get(..size)?);
-        rest = rest.get(size.checked_add(2)?..)?;
-    }
 }
 
 #[cfg(test)]
@@ -221,60 +196,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_with_and_without_chunks_are_read() {
-        let plain = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-        assert_eq!(
-            parse(plain),
-            Some(Answer {
-                status: 200,
-                body: "ok".into()
-            })
-        );
-        let chunked = b"HTTP/1.1 503 X\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1;x\r\nd\r\n0\r\n\r\n";
-        assert_eq!(
-            parse(chunked),
-            Some(Answer {
-                status: 503,
-                body: "abcd".into()
-            })
-        );
-    }
-
-    #[test]
-    fn what_is_no_answer_is_none() {
-        for bytes in [
-            &b""[..],
-            b"SSH-2.0-x\r\n\r\n",
-            b"HTTP/1.1 abc\r\n\r\n",
-            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\nab",
-            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab\r\n",
-        ] {
-            assert_eq!(parse(bytes), None, "{}", String::from_utf8_lossy(bytes));
-        }
-    }
-
-    #[test]
-    fn only_plain_addresses_are_asked() {
+    fn a_url_has_only_a_scheme_a_host_and_a_port() {
+        assert_eq!(host("http://a:1/").unwrap(), "a:1");
+        assert_eq!(host("https://[::1]:7480").unwrap(), "[::1]:7480");
         for url in [
             "ftp://a:1",
             "a:1",
             "http://",
-            "http://a/b",
-            "http://u@a",
-            "http://a b",
+            "http://a",
+            "http://:1",
+            "http://a:0",
+            "http://::1:1",
+            "http://a:1/b",
+            "http://u@a:1",
+            "http://a b:1",
         ] {
-            assert!(
-                matches!(
-                    ask(
-                        &Place::Url(url.to_owned(), Proofs::default()),
-                        Method::Get,
-                        "/",
-                        None
-                    ),
-                    Err(HttpError::Url { .. })
-                ),
-                "{url}"
-            );
+            assert!(host(url).is_err(), "{url}");
         }
     }
 }

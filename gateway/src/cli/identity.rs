@@ -1,4 +1,4 @@
-//! `identity init`, `identity show`, `identity export` and `identity rotate`. `[gateway.md 3]`
+//! `identity init`, `identity show`, `identity export` and `identity rotate`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -6,10 +6,11 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 use weida::Fingerprint;
+use weida_bridge::config::{Bind, IdentitySettings};
 
 use super::{Common, terminal};
-use crate::config::{Config, valid};
-use crate::identity;
+use crate::config::Config;
+use crate::process::identity;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -69,15 +70,15 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         Command::Init(place) => init(common, place),
         Command::Rotate(rotate) => self::rotate(common, rotate),
         Command::Show(show) => self::show(common, show),
-        Command::Export(it) => export(common, &it.place),
+        Command::Export(export) => self::export(common, &export.place),
     }
 }
 
-/// The files of the identity, and the configuration when they come from it.
-fn files(common: &Common, place: &Place) -> Result<(valid::Identity, Option<Config>), u8> {
+/// Returns the identity's files, and the configuration if they come from it.
+fn files(common: &Common, place: &Place) -> Result<(IdentitySettings, Option<Config>), u8> {
     match &place.key_file {
         Some(file) => {
-            let identity = valid::Identity {
+            let identity = IdentitySettings {
                 key_file: file.clone(),
                 cert_file: None,
                 trust: Vec::new(),
@@ -86,7 +87,7 @@ fn files(common: &Common, place: &Place) -> Result<(valid::Identity, Option<Conf
         }
         None => {
             let (config, _warnings) = common.load()?;
-            Ok((config.identity.clone(), Some(config)))
+            Ok((config.settings.identity.clone(), Some(config)))
         }
     }
 }
@@ -115,7 +116,7 @@ fn rotate(common: &Common, rotate: &Rotate) -> u8 {
             "cannot rotate an externally issued certificate (`identity.cert_file`): replace the certificate and key files, then restart the gateway",
         );
     }
-    // Without one in force there is nothing to take over from.
+    // A rotation needs a current key.
     let made = identity::load(&files)
         .and_then(|_| identity::rotate(&files.key_file, SystemTime::now() + rotate.overlap));
     match made {
@@ -135,14 +136,14 @@ fn export(common: &Common, place: &Place) -> u8 {
         Ok(files) => files,
         Err(code) => return code,
     };
-    match identity::load(&files).map(|it| it.certificate_pem()) {
+    match identity::load(&files).map(|identity| identity.certificate_pem()) {
         Ok(Ok(pem)) => terminal::out(pem.trim_end()),
         Ok(Err(error)) => terminal::fail(&error),
         Err(error) => terminal::fail(&error),
     }
 }
 
-/// Reads the key file and nothing else, so it may be asked beside a running gateway.
+/// Reads only the key file, so it works while the gateway is running.
 fn show(common: &Common, show: &Show) -> u8 {
     let (files, config) = match files(common, &show.place) {
         Ok(files) => files,
@@ -182,32 +183,39 @@ fn show(common: &Common, show: &Show) -> u8 {
             "key_file": files.key_file,
             "certificate": certificate,
             "addresses": addresses,
-            "next": next.as_ref().map(|it| {
-                serde_json::json!({ "fingerprint": it.fingerprint.to_string(), "from": due(it) })
+            "next": next.as_ref().map(|next| {
+                serde_json::json!({ "fingerprint": next.fingerprint.to_string(), "from": due(next) })
             }),
         }));
     }
-    let lines: String = addresses.iter().map(|it| format!("\n{it}")).collect();
+    let lines: String = addresses
+        .iter()
+        .map(|address| format!("\n{address}"))
+        .collect();
     terminal::out(format!("{fingerprint}{lines}"))
 }
 
-/// How peers write this gateway into their own configuration: each weida listener with each path that a route binds. What
-/// only the reader can know stands in capitals.
+/// Returns the URL of each bound path at each weida listener. Unknown parts are in capitals.
 fn addresses(fingerprint: Fingerprint, config: Option<&Config>) -> Vec<String> {
     let Some(config) = config else {
         return vec![format!("weida://{fingerprint}@HOST:PORT/PATH")];
     };
     let mut paths: Vec<&str> = Vec::new();
-    for route in &config.routes {
-        if let Some(valid::WeidaEnd::Bind { path }) = route.weida()
-            && !paths.contains(&path.as_str())
-        {
-            paths.push(path.as_str());
+    let ends = config.routes.iter().flat_map(|route| route.ends());
+    for target in ends.filter_map(|route| route.end.section.text("weida")) {
+        if target.starts_with('/') && !paths.contains(&target) {
+            paths.push(target);
         }
     }
+    let listeners = config
+        .instances
+        .iter()
+        .filter(|instance| instance.adapter.protocol == "weida");
     let mut out = Vec::new();
-    for (_, listen) in config.weida_listeners() {
-        let bind = listen.bind;
+    for bind in listeners
+        .flat_map(|listener| &listener.caps.addresses)
+        .filter_map(Bind::ip)
+    {
         let host = match bind.ip() {
             ip if ip.is_unspecified() => "HOST".to_owned(),
             IpAddr::V6(ip) => format!("[{ip}]"),

@@ -1,4 +1,4 @@
-//! `man`: manual pages, made of what the commands say of themselves and of the table of known keys. `[gateway.md 3]`
+//! `man`: generates manual pages from the help texts and the configuration reference.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ fn write(folder: &Path) -> io::Result<()> {
     std::fs::write(folder.join("weida-gateway.toml.5"), file_page())
 }
 
-/// The configuration file, key by key.
+/// Returns the page for the configuration file.
 fn file_page() -> String {
     let mut page = Roff::new();
     page.control("TH", ["weida-gateway.toml", "5"]);
@@ -40,7 +40,7 @@ fn file_page() -> String {
         "weida-gateway.toml - configuration of weida-gateway(1)",
     )]);
     page.control("SH", ["KEYS"]);
-    for key in config::keys() {
+    for key in config::keys(&crate::registry::adapters()) {
         page.control("TP", []);
         page.text([bold(key.path)]);
         page.text([roman(key.about)]);

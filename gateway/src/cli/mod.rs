@@ -1,19 +1,24 @@
-//! Command line: argument types, and one file per command. `[gateway.md 3]`
+//! The command line: the arguments that all commands share, and one module per command.
+//!
+//! A function that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 mod asked;
+mod bridge;
 mod check;
 mod dead;
+#[cfg(feature = "demo")]
 mod demo;
 mod http;
 mod identity;
 mod init;
 mod man;
 mod passwd;
+mod plan;
 mod ports;
-mod proofs;
-mod quickstart;
+mod reload;
 mod routes;
 mod run;
+mod sessions;
 mod status;
 mod terminal;
 mod version;
@@ -22,37 +27,44 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
+use weida_bridge::config::Diagnostics;
 
-use crate::config::valid::Telemetry;
-use crate::config::{Config, Input, Report, load};
-use crate::logging::{self, LogFormat};
+use crate::config::{Config, DEFAULT_FILE, Input, LogFormat, Telemetry, load, parse_log_filter};
+use crate::registry;
+use crate::telemetry::logging;
 
-/// Done, or ready.
+/// The command succeeded, or the gateway is ready.
 pub const OK: u8 = 0;
-/// Fatal at run time, or the command could not do its work.
+/// The command or the gateway failed.
 pub const FAILED: u8 = 1;
-/// Wrong arguments.
+/// The arguments are invalid.
 pub const USAGE: u8 = 2;
-/// The configuration is refused.
+/// The configuration is invalid.
 pub const INVALID: u8 = 3;
-/// A broker does not let us in.
+/// A broker is unreachable, rejects the login, or lacks something that a route needs.
 pub const NO_BROKER: u8 = 6;
-/// The gateway can't be reached.
+/// The gateway is unreachable.
 pub const UNREACHABLE: u8 = 7;
-/// The gateway runs and isn't ready.
+/// The gateway is running but not ready.
 pub const NOT_READY: u8 = 8;
 
-/// Routes messages between MQTT, AMQP, NATS, ZeroMQ and weida.
+/// The configuration file of the packages and the container image.
+const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
+/// The data directory of the packages and the container image.
+const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
+/// The variable in which the container image has its own name.
+const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
+
 #[derive(Debug, Parser)]
 #[command(
     name = "weida-gateway",
+    about,
     version,
     arg_required_else_help = true,
     max_term_width = 100
 )]
 struct Arguments {
-    /// Configuration file. Default: `/etc/weida-gateway/gateway.toml`, or `gateway.toml` for
-    /// `init`.
+    /// Configuration file. Default: `./gateway.toml`, or else `/etc/weida-gateway/gateway.toml`.
     #[arg(
         long,
         short,
@@ -67,7 +79,7 @@ struct Arguments {
     log: Option<String>,
     /// Log format. Overrides the configuration.
     #[arg(long, global = true, value_name = "FORMAT")]
-    log_format: Option<LogShape>,
+    log_format: Option<LogFormatArgument>,
     #[command(subcommand)]
     command: Command,
 }
@@ -76,9 +88,12 @@ struct Arguments {
 enum Command {
     /// Run the gateway in the foreground.
     Run(run::Arguments),
+    /// Forward messages from one broker to another, without a configuration file.
+    Bridge(Box<bridge::Arguments>),
     /// Start a local gateway with a generated configuration and print commands to try.
-    Quickstart(quickstart::Arguments),
-    /// Generate a configuration for your brokers and test the connections.
+    #[cfg(feature = "demo")]
+    Quickstart(demo::quickstart::Arguments),
+    /// Find your brokers, ask what should go where, and write a configuration.
     Init(init::Arguments),
     /// Validate the configuration and report all errors and warnings.
     Check(check::Arguments),
@@ -90,6 +105,10 @@ enum Command {
     Status(status::Arguments),
     /// Manage the routes and dead letters of a running gateway.
     Routes(routes::Arguments),
+    /// List or end the client sessions of a running gateway.
+    Sessions(sessions::Arguments),
+    /// Reload the configuration of a running gateway.
+    Reload(reload::Arguments),
     /// Print a shell completion script.
     Completions(Completions),
     /// Write man pages to a directory.
@@ -103,21 +122,21 @@ struct Completions {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum LogShape {
+enum LogFormatArgument {
     Text,
     Json,
 }
 
-impl From<LogShape> for LogFormat {
-    fn from(shape: LogShape) -> Self {
-        match shape {
-            LogShape::Text => Self::Text,
-            LogShape::Json => Self::Json,
+impl From<LogFormatArgument> for LogFormat {
+    fn from(format: LogFormatArgument) -> Self {
+        match format {
+            LogFormatArgument::Text => Self::Text,
+            LogFormatArgument::Json => Self::Json,
         }
     }
 }
 
-/// What commands share of the arguments.
+/// The arguments that all commands share.
 #[derive(Debug, Clone)]
 struct Common {
     config: Option<PathBuf>,
@@ -125,7 +144,7 @@ struct Common {
     log_format: Option<LogFormat>,
 }
 
-/// Runs the command that the arguments of this process name.
+/// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(code) = version::asked(std::env::args_os().skip(1)) {
@@ -139,13 +158,17 @@ pub fn main() -> ExitCode {
     };
     let code = match arguments.command {
         Command::Run(run) => run::run(&common, &run),
-        Command::Quickstart(quickstart) => quickstart::run(&common, &quickstart),
+        Command::Bridge(bridge) => bridge::run(&common, &bridge),
+        #[cfg(feature = "demo")]
+        Command::Quickstart(quickstart) => demo::quickstart::run(&common, &quickstart),
         Command::Init(init) => init::run(&common, &init),
         Command::Check(check) => check::run(&common, &check),
         Command::Identity(identity) => identity::run(&common, &identity),
         Command::Passwd(passwd) => passwd::run(&common, &passwd),
         Command::Status(status) => status::run(&common, &status),
         Command::Routes(routes) => routes::run(&common, &routes),
+        Command::Sessions(sessions) => sessions::run(&common, &sessions),
+        Command::Reload(reload) => reload::run(&common, &reload),
         Command::Man(man) => man::run(&man),
         Command::Completions(Completions { shell }) => completions(shell),
     };
@@ -159,29 +182,30 @@ fn completions(shell: clap_complete::Shell) -> u8 {
     terminal::out_bytes(&script)
 }
 
-/// Where the configuration stands when nobody says so.
-const DEFAULT_FILE: &str = "/etc/weida-gateway/gateway.toml";
-/// Where it stands when a quickstart runs in the data folder of the image and the packages.
-const TRIED_FILE: &str = "/var/lib/weida-gateway/gateway.toml";
+/// Returns the loader's input for `file`, with this process's environment and all adapters.
+fn input(file: PathBuf) -> Input {
+    Input::from_process(file, registry::adapters())
+}
 
 impl Common {
-    /// `--config`, else `WEIDA_GATEWAY_CONFIG`, else the place of the packages.
+    /// Returns the configuration file.
     fn file(&self) -> PathBuf {
-        self.config
-            .clone()
-            .unwrap_or_else(|| PathBuf::from(DEFAULT_FILE))
+        self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])
     }
 
-    /// The same for commands that ask a gateway that runs: where nothing was configured, something may be tried out.
+    /// Returns the file of a running gateway, which may be a quickstart in a container.
     fn running_file(&self) -> PathBuf {
-        let tried = Path::new(TRIED_FILE);
-        match self.config {
-            None if !Path::new(DEFAULT_FILE).exists() && tried.exists() => tried.to_owned(),
-            _ => self.file(),
-        }
+        let generated = Path::new(IMAGE_DATA_DIR).join(DEFAULT_FILE);
+        self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), generated])
     }
 
-    /// What `--config` names; the environment is no argument.
+    fn find_file(&self, candidates: &[PathBuf]) -> PathBuf {
+        let found = || candidates.iter().find(|file| file.exists());
+        let file = self.config.as_ref().or_else(found);
+        file.map_or_else(|| DEFAULT_FILE.into(), PathBuf::clone)
+    }
+
+    /// Returns the file that `--config` names, ignoring `WEIDA_GATEWAY_CONFIG`.
     fn named_file(&self) -> Option<&Path> {
         let from_environment = std::env::var_os("WEIDA_GATEWAY_CONFIG").map(PathBuf::from);
         self.config
@@ -189,28 +213,24 @@ impl Common {
             .filter(|file| Some(*file) != from_environment.as_deref())
     }
 
-    /// Starts logging as the arguments say, else as the configuration says.
+    /// Starts logging. The arguments override the configuration.
     fn start_logging(&self, telemetry: &Telemetry) -> Result<(), u8> {
         let level = self.log.as_deref().unwrap_or(&telemetry.level);
-        let filter = logging::parse_filter(level).map_err(|error| {
-            terminal::fail_with(format!("--log: {error}"));
-            USAGE
-        })?;
+        let filter =
+            parse_log_filter(level).map_err(|error| terminal::usage(format!("--log: {error}")))?;
         let format = self.log_format.unwrap_or(telemetry.format);
         logging::limit(telemetry.lines_per_second);
-        logging::start(filter, format).map_err(|error| {
-            terminal::fail(&error);
-            FAILED
-        })?;
+        logging::start(filter, format, &registry::adapters())
+            .map_err(|error| terminal::fail(&error))?;
         if self.log.is_some() {
             logging::fix();
         }
         Ok(())
     }
 
-    /// The checked configuration with what is worth a warning, or the exit code after saying why not.
-    fn load(&self) -> Result<(Config, Report), u8> {
-        load(&Input::from_process(self.file())).map_err(|report| {
+    /// Loads the configuration and returns it with its warnings.
+    fn load(&self) -> Result<(Config, Diagnostics), u8> {
+        load(&input(self.file())).map_err(|report| {
             terminal::report(&report);
             INVALID
         })

@@ -1,4 +1,4 @@
-//! `passwd`: edits the password file; a password comes from a terminal or stdin, never from the arguments.
+//! `passwd`: edits a password file. Passwords come from a terminal or stdin, never from arguments.
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use zeroize::Zeroizing;
 
-use super::{Common, FAILED, INVALID, OK, terminal};
+use super::{Common, FAILED, INVALID, OK, input, terminal};
+use crate::config::credential_files;
 use crate::config::passwd::{File, MAX_PASSWORD_BYTES, Scheme};
-use crate::config::{Input, credential_files};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -67,7 +67,6 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
                 Err(terminal::fail_with(format!("user {user:?} not found")))
             }
         }),
-        // The password comes first: nobody waits for another one's typing.
         #[cfg(feature = "scram")]
         Command::Set { user, scram: true } => set(&path, user, Scheme::Scram),
         Command::Set { user, .. } => set(&path, user, Scheme::Argon2id),
@@ -83,6 +82,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     }
 }
 
+/// Reads the password first, so that the file is not locked while the user types.
 fn set(path: &Path, user: &str, scheme: Scheme) -> u8 {
     match read_password(true) {
         Ok(password) => edit(path, |file| {
@@ -93,7 +93,7 @@ fn set(path: &Path, user: &str, scheme: Scheme) -> u8 {
     }
 }
 
-/// The users in a file that is there: nothing is listed or verified in one that is not.
+/// Reads a password file that must exist.
 fn existing(path: &Path) -> Result<File, u8> {
     if !path.exists() {
         return Err(terminal::fail_with(format!(
@@ -104,7 +104,7 @@ fn existing(path: &Path) -> Result<File, u8> {
     read(path)
 }
 
-/// The users in the file; none when it is not there yet.
+/// Reads a password file. A missing one has no users.
 fn read(path: &Path) -> Result<File, u8> {
     let fail = |error: &dyn std::fmt::Display| {
         Err(terminal::fail_with(format!("{}: {error}", path.display())))
@@ -116,7 +116,7 @@ fn read(path: &Path) -> Result<File, u8> {
     }
 }
 
-/// Reads, changes and saves the file while nobody else does.
+/// Reads, changes and saves the file under a lock.
 fn edit(path: &Path, change: impl FnOnce(&mut File) -> Result<(), u8>) -> u8 {
     let _lock = match File::lock(path) {
         Ok(lock) => lock,
@@ -129,9 +129,9 @@ fn edit(path: &Path, change: impl FnOnce(&mut File) -> Result<(), u8>) -> u8 {
     changed.err().unwrap_or(OK)
 }
 
-/// The one password file of the configuration. It need not exist yet, so the configuration is not checked here.
+/// Returns the configuration's only password file, which need not exist yet.
 fn only_file(common: &Common) -> Result<PathBuf, u8> {
-    let files = credential_files(&Input::from_process(common.file())).map_err(|report| {
+    let files = credential_files(&input(common.file())).map_err(|report| {
         terminal::report(&report);
         INVALID
     })?;
@@ -146,7 +146,7 @@ fn only_file(common: &Common) -> Result<PathBuf, u8> {
     }
 }
 
-/// A password from the terminal, twice when it is new, or the first line of stdin.
+/// Reads a password from the terminal, twice if it is new, or else from the first line of stdin.
 fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
     let io = |error: std::io::Error| {
         terminal::fail_with(format!("failed to read the password: {error}"))
@@ -164,7 +164,7 @@ fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
         return Ok(first);
     }
     let mut line = Zeroizing::new(String::new());
-    // One byte more than allowed, so that a longer one is refused and not cut.
+    // One byte more than allowed, so that a longer one is rejected instead of truncated.
     let bound = MAX_PASSWORD_BYTES as u64 + 2;
     std::io::stdin()
         .lock()

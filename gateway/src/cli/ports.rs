@@ -1,25 +1,52 @@
-//! Whether another program has a port, found out before a start fails on it.
+//! The listen addresses of a gateway that has not started yet.
 
 use std::io::{ErrorKind, Result};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+
+use weida_bridge::config::Bind;
 
 use crate::config::Config;
 
-/// The addresses of a configuration that another program has.
+/// Returns the addresses of a configuration that another program has bound.
 pub(super) fn taken(config: &Config) -> Vec<SocketAddr> {
-    let listeners = config.listen.iter().flat_map(|it| {
-        let is_weida = it.protocol() == "weida";
-        let binds = it.binds().into_iter().filter_map(|bind| bind.ip());
-        binds.filter(move |at| match is_weida {
-            true => is_taken(UdpSocket::bind(at)),
-            false => is_taken(TcpListener::bind(at)),
+    let listeners = config.instances.iter().flat_map(|instance| {
+        let addresses = instance.caps.addresses.iter().filter_map(Bind::ip);
+        addresses.filter(|address| match instance.caps.is_udp {
+            true => is_taken(UdpSocket::bind(address)),
+            false => is_taken(TcpListener::bind(address)),
         })
     });
-    let admin = Some(config.admin.bind).filter(|at| is_taken(TcpListener::bind(at)));
+    let admin = Some(config.admin.bind).filter(|address| is_taken(TcpListener::bind(address)));
     listeners.chain(admin).collect()
 }
 
-/// Whatever else is wrong with an address, the start says.
+/// Any other error is reported when the gateway starts.
 fn is_taken<T>(bound: Result<T>) -> bool {
     bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// Replaces a wildcard address with loopback.
+pub(super) fn reachable(bind: SocketAddr) -> SocketAddr {
+    match bind {
+        _ if !bind.ip().is_unspecified() => bind,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, bind.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, bind.port()).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_address_is_reached_on_loopback() {
+        let rows = [
+            ("0.0.0.0:5", "127.0.0.1:5"),
+            ("[::]:5", "[::1]:5"),
+            ("10.0.0.1:5", "10.0.0.1:5"),
+        ];
+        for (bind, expected) in rows {
+            assert_eq!(reachable(bind.parse().unwrap()).to_string(), expected);
+        }
+    }
 }

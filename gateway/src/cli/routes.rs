@@ -1,11 +1,11 @@
-//! `routes`: what an operator does with the routes of a running gateway. `[gateway.md 3]`
+//! `routes`: inspects and controls the routes of a running gateway.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::asked::{Asked, At, list, plain};
+use super::asked::{Asked, At, percent_encode, plain};
 use super::http::Method;
 use super::{Common, FAILED, INVALID, OK, USAGE, dead, terminal};
 
@@ -25,7 +25,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show the details of a route as JSON.
+    /// Show a route's definition, state and counters as JSON.
     Show {
         /// Route name.
         name: String,
@@ -80,7 +80,7 @@ struct Test {
 pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     let asked = match Asked::new(common, &arguments.at) {
         Ok(asked) => asked,
-        // Nothing is said of the configuration, only that nobody could be asked.
+        // This command does not validate the configuration; it only failed to find the gateway.
         Err(INVALID) => return FAILED,
         Err(code) => return code,
     };
@@ -97,32 +97,23 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
             .map(|route| terminal::out(line(&route))),
         Command::Test(wanted) => test(&asked, wanted),
         Command::Replay { name, since } => {
-            let page = format!("{}?since={}", page(name, ":replay"), dead::spelled(since));
+            let page = format!("{}?since={}", page(name, ":replay"), percent_encode(since));
             asked
                 .json(Method::Post(""), &page)
-                .map(|done| terminal::out(dead::told(&done, "replay")))
+                .map(|done| terminal::out(dead::summary(&done, "replay")))
         }
         Command::Dead(command) => dead::run(&asked, command),
     };
     done.unwrap_or_else(|code| code)
 }
 
-/// The path of a route's page; a name has no character that would need another spelling.
+/// Returns the API path of a route.
 fn page(name: &str, action: &str) -> String {
-    format!("/api/v1/routes/{}{action}", dead::spelled(name))
+    format!("/api/v1/routes/{}{action}", percent_encode(name))
 }
 
 fn list_all(asked: &Asked, as_json: bool) -> Result<u8, u8> {
-    let (mut routes, mut cursor) = (Vec::new(), String::new());
-    loop {
-        let page = format!("/api/v1/routes?limit=1000{cursor}");
-        let page = asked.json(Method::Get, &page)?;
-        routes.extend_from_slice(list(&page["items"]));
-        match page["cursor"].as_str() {
-            Some(next) => cursor = format!("&cursor={next}"),
-            None => break,
-        }
-    }
+    let routes = asked.all_pages("/api/v1/routes", "")?;
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }
@@ -133,16 +124,17 @@ fn list_all(asked: &Asked, as_json: bool) -> Result<u8, u8> {
 fn line(route: &Value) -> String {
     let count = |key: &str| route[key].as_u64().unwrap_or_default();
     let dropped = route["dropped"].as_object();
-    let dropped: u64 = dropped.map_or(0, |it| it.values().filter_map(Value::as_u64).sum());
+    let dropped: u64 = dropped.map_or(0, |causes| causes.values().filter_map(Value::as_u64).sum());
     let reason = super::status::route_reason(route);
     format!(
-        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}",
+        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}{}",
         plain(&route["name"]),
         plain(&route["state"]),
         count("received"),
         count("delivered"),
         count("dead_lettered"),
         count("queued"),
+        super::status::stored_dead_letters(route),
     )
 }
 
@@ -187,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_leave_its_page() {
+    fn a_name_cannot_change_the_path() {
         assert_eq!(page("in", ":pause"), "/api/v1/routes/in:pause");
         assert_eq!(page("a/../b?x", ""), "/api/v1/routes/a%2F..%2Fb%3Fx");
     }

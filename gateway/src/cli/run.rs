@@ -1,4 +1,4 @@
-//! `run`: checks the configuration, then runs it in the foreground until a signal drains it. `[gateway.md 3, 7]`
+//! `run`: loads the configuration and runs the gateway until it receives a signal.
 
 use std::time::Duration;
 
@@ -6,11 +6,10 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{Common, FAILED, INVALID, terminal};
-use crate::adapters;
-use crate::config::{Config, Input, load_for};
-use crate::sockets::Sockets;
-use crate::supervisor::{self, ExitReport, Given, Manager, Started};
+use super::{Common, FAILED, INVALID, input, terminal};
+use crate::config::{Config, load};
+use crate::process::sockets::Sockets;
+use crate::process::{self, ExitReport, Given, Manager, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -20,9 +19,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
-    let mut input = Input::from_process(common.file());
+    let mut input = input(common.file());
     input.allow_overcommit = arguments.allow_overcommit;
-    let (config, report) = match load_for(&input, adapters::refused) {
+    let (config, report) = match load(&input) {
         Ok(loaded) => loaded,
         Err(report) => {
             terminal::report(&report);
@@ -32,10 +31,10 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     if let Err(code) = common.start_logging(&config.telemetry) {
         return code;
     }
-    for warning in report.findings() {
+    for warning in report.iter() {
         tracing::warn!(code = warning.code, path = %warning.path, line = warning.line, "{}", warning.message);
     }
-    // While there is one thread.
+    // These modify the environment, which is only safe while there is one thread.
     let given = Given {
         sockets: Sockets::from_environment(),
         manager: Manager::from_environment(),
@@ -45,11 +44,11 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         Err(code) => return code,
     };
     let stop = CancellationToken::new();
-    let running = supervisor::start_given(config, given, stop, |_: Started| {});
+    let running = process::start_given(config, given, stop, |_: Started| {});
     finish(&to_end(runtime, running))
 }
 
-/// The executor of the process.
+/// Creates the async runtime.
 pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if config.gateway.worker_threads > 0 {
@@ -61,20 +60,19 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
     })
 }
 
-/// What threads that wait for a file have when everything else has ended.
-const LAST_FILES: Duration = Duration::from_millis(500);
+/// How long blocking file operations may continue after the gateway has stopped.
+const BLOCKING_GRACE: Duration = Duration::from_millis(500);
 
-/// Runs it, and ends the runtime with it: a thread that waits for a file system that hangs keeps no process from ending.
+/// Runs a future and shuts the runtime down, even if a thread hangs on the file system.
 pub(super) fn to_end<T>(runtime: Runtime, running: impl Future<Output = T>) -> T {
-    let _log = crate::logging::Background::start();
+    let _log = crate::telemetry::logging::Background::start();
     let ended = runtime.block_on(running);
-    runtime.shutdown_timeout(LAST_FILES);
+    runtime.shutdown_timeout(BLOCKING_GRACE);
     ended
 }
 
-/// The exit code of a run; why it did not start is said here when no log says it.
+/// Returns the exit code of a run, and prints a startup error that was not logged.
 pub(super) fn finish(report: &ExitReport) -> u8 {
-    // The log goes to the same place and has said it, unless it is switched off.
     if let Some(reason) = report
         .reason
         .as_ref()
@@ -89,9 +87,8 @@ pub(super) fn finish(report: &ExitReport) -> u8 {
 mod tests {
     use super::*;
 
-    /// A drain that went well ends the process, whatever still waits for a file.
     #[test]
-    fn gateway_7_3_a_file_that_hangs_does_not_keep_the_process() {
+    fn hanging_file_operation_does_not_delay_the_exit() {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .build()

@@ -1,4 +1,4 @@
-//! `status`: asks the admin address of a running gateway. `[gateway.md 3, 4]`
+//! `status`: shows the state of a running gateway.
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
@@ -48,7 +48,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
     }
     loop {
         if std::io::stdout().is_terminal() {
-            // Home, and nothing below.
+            // Clears the screen.
             terminal::out_bytes(b"\x1b[H\x1b[J");
         }
         let code = once(&asked, false);
@@ -105,7 +105,7 @@ fn once(asked: &Asked, as_json: bool) -> u8 {
     let code = if ready.status == 200 { OK } else { NOT_READY };
     match status.status {
         200 => code,
-        // What anybody may know was said; the rest was not asked for with a token.
+        // The probes need no token, so their result stands.
         401 if asked.token.is_none() => {
             terminal::note(asked.why(&status));
             code
@@ -114,7 +114,8 @@ fn once(asked: &Asked, as_json: bool) -> u8 {
     }
 }
 
-/// The verbose answer of `/readyz` and the status page on one screen. What a field is missing is left out: an older gateway may be asked.
+/// Formats the responses of `/readyz?verbose` and `/api/v1/status`. It skips missing fields,
+/// because the gateway may be an older version.
 fn screen(detail: &Value) -> String {
     let mut out = String::new();
     let mut line = |key: &str, value: &str| {
@@ -141,30 +142,30 @@ fn screen(detail: &Value) -> String {
         let hash = plain(&status["config_hash"]);
         line("config", &format!("{generation} ({hash})"));
     }
-    for it in list(&status["alarms"]) {
-        let (subject, message) = (plain(&it["subject"]), plain(&it["message"]));
+    for alarm in list(&status["alarms"]) {
+        let (subject, message) = (plain(&alarm["subject"]), plain(&alarm["message"]));
         line("alarm", &format!("{subject}: {message}"));
     }
-    for it in list(&status["listeners"]) {
-        let (name, protocol) = (plain(&it["name"]), plain(&it["protocol"]));
+    for listener in list(&status["listeners"]) {
+        let (name, protocol) = (plain(&listener["name"]), plain(&listener["protocol"]));
         line(
             "listener",
-            &format!("{name} ({protocol}) {}", plain(&it["address"])),
+            &format!("{name} ({protocol}) {}", plain(&listener["address"])),
         );
     }
-    for it in list(&status["brokers"]) {
-        let reason = match plain(&it["reason"]) {
+    for broker in list(&status["brokers"]) {
+        let reason = match plain(&broker["reason"]) {
             reason if reason.is_empty() => reason,
             reason => format!(" ({reason})"),
         };
-        let (name, state) = (plain(&it["name"]), plain(&it["state"]));
+        let (name, state) = (plain(&broker["name"]), plain(&broker["state"]));
         line("broker", &format!("{name} {state}{reason}"));
     }
-    for it in list(&status["routes"]) {
-        let reason = route_reason(it);
-        let dropped: u64 = it["dropped"]
+    for route in list(&status["routes"]) {
+        let reason = route_reason(route);
+        let dropped: u64 = route["dropped"]
             .as_object()
-            .map_or(0, |it| it.values().filter_map(Value::as_u64).sum());
+            .map_or(0, |causes| causes.values().filter_map(Value::as_u64).sum());
         let counts: String = [
             "received",
             "delivered",
@@ -176,20 +177,30 @@ fn screen(detail: &Value) -> String {
             "in_flight",
         ]
         .iter()
-        .filter_map(|key| Some((key, it[*key].as_u64()?)))
+        .filter_map(|key| Some((key, route[*key].as_u64()?)))
         .filter(|(key, count)| **key != "requeued" || *count > 0)
         .map(|(key, count)| format!(", {} {count}", key.replace('_', " ")))
         .collect();
-        let rate = it["delivered_per_second"].as_f64();
+        let stored = stored_dead_letters(route);
+        let rate = route["delivered_per_second"].as_f64();
         let rate = rate.filter(|rate| *rate > 0.0);
         let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1}/s"));
-        let (name, state) = (plain(&it["name"]), plain(&it["state"]));
+        let (name, state) = (plain(&route["name"]), plain(&route["state"]));
         line(
             "route",
-            &format!("{name} {state}{reason}{counts}, dropped {dropped}{rate}"),
+            &format!("{name} {state}{reason}{counts}, dropped {dropped}{stored}{rate}"),
         );
     }
     out
+}
+
+/// Formats the number of stored dead letters, if there are any. Unlike the counters, it includes
+/// those from before a restart.
+pub(super) fn stored_dead_letters(route: &Value) -> String {
+    match route["dead_letters"].as_u64() {
+        None | Some(0) => String::new(),
+        Some(count) => format!(", stored dead letters {count}"),
+    }
 }
 
 /// Formats what a route waits for and for how long, or returns nothing for a healthy route.
@@ -207,30 +218,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_screen_says_what_moves_and_why_not() {
+    fn the_screen_shows_counters_reasons_and_stored_dead_letters() {
         let detail = serde_json::json!({
             "ready": false,
             "reasons": ["draining"],
             "status": {
                 "name": "plant-7", "state": "draining", "version": "0.2.0", "uptime_seconds": 3661,
                 "fingerprint": "sha256:ab",
-                "listeners": [{ "name": "mqtt", "protocol": "mqtt", "address": "127.0.0.1:1883" }],
+                "listeners": [{ "name": "peers", "protocol": "weida", "address": "127.0.0.1:7443" }],
                 "routes": [{
                     "name": "in", "state": "retrying", "reason": "not\u{1b}connected", "received": 5,
-                    "delivered": 2, "dead_lettered": 3, "queued": 1, "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
+                    "delivered": 2, "dead_lettered": 3, "dead_letters": 4, "queued": 1,
+                    "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
                 }],
             },
         });
         assert_eq!(
             screen(&detail),
             "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\nup        1h 1m 1s\n\
-             key       sha256:ab\nlistener  mqtt (mqtt) 127.0.0.1:1883\n\
-             route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, queued 1, in flight 0, dropped 2\n"
+             key       sha256:ab\nlistener  peers (weida) 127.0.0.1:7443\n\
+             route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, \
+             queued 1, in flight 0, dropped 2, stored dead letters 4\n"
         );
     }
 
     #[test]
-    fn an_answer_without_fields_is_no_panic() {
+    fn missing_fields_are_skipped() {
         for detail in [
             serde_json::json!({}),
             serde_json::json!([]),

@@ -1,18 +1,19 @@
-//! Text for whoever called: results on stdout, everything else on stderr.
+//! Output of the commands: results go to stdout, and everything else to stderr.
 
 use std::fmt::Display;
 use std::io::Write as _;
 
-use super::{FAILED, OK};
-use crate::config::Report;
-use crate::logging::colours;
+use weida_bridge::config::Diagnostics;
 
-/// Prints one line of result; a reader that went away is the caller's wish.
+use super::{FAILED, OK, USAGE};
+use crate::telemetry::logging::colours;
+
+/// Prints one line of a result.
 pub(super) fn out(line: impl Display) -> u8 {
     out_bytes(format!("{line}\n").as_bytes())
 }
 
-/// Prints a result as it is.
+/// Prints a result and returns the exit code. A closed pipe is not an error.
 pub(super) fn out_bytes(bytes: &[u8]) -> u8 {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
@@ -22,9 +23,9 @@ pub(super) fn out_bytes(bytes: &[u8]) -> u8 {
     }
 }
 
-/// Prints one line for a person.
+/// Prints one line to stderr.
 pub(super) fn note(line: impl Display) {
-    // Nobody is left to tell when stderr is gone.
+    // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = writeln!(std::io::stderr().lock(), "{line}");
 }
 
@@ -54,19 +55,25 @@ pub(super) fn fail_with(text: impl Display) -> u8 {
     FAILED
 }
 
-/// Prints findings and how many there are.
-pub(super) fn report(report: &Report) {
+/// Prints `error: ...`, and returns the exit code for invalid arguments.
+pub(super) fn usage(text: impl Display) -> u8 {
+    fail_with(text);
+    USAGE
+}
+
+/// Prints diagnostics and their number.
+pub(super) fn report(report: &Diagnostics) {
     let text = report.to_text(colours());
     let mut stderr = std::io::stderr().lock();
-    // Nobody is left to tell when stderr is gone.
+    // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = stderr.write_all(text.as_bytes());
-    let (errors, warnings) = report.counts();
+    let (errors, warnings) = (report.error_count(), report.warning_count());
     if errors + warnings > 0 {
         let _: std::io::Result<()> = writeln!(stderr, "{}", counted(errors, warnings));
     }
 }
 
-/// `2 errors, 1 warning`.
+/// Formats counts, as in `2 errors, 1 warning`.
 pub(super) fn counted(errors: usize, warnings: usize) -> String {
     let plural =
         |count: usize, word: &str| format!("{count} {word}{}", if count == 1 { "" } else { "s" });

@@ -1,4 +1,4 @@
-//! `--version --json`: what this program is, for machines. `[gateway.md 3]`
+//! `--version --json`: the build information for scripts.
 
 use std::ffi::OsString;
 
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::terminal;
 
-/// Answers `--version` beside `--json`; anything else is for the usual arguments.
+/// Prints it and returns the exit code, if the arguments are exactly `--version` and `--json`.
 pub(super) fn asked(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
     let (mut version, mut as_json) = (false, false);
     let fits = arguments.all(|argument| {
@@ -28,14 +28,8 @@ fn page() -> serde_json::Value {
         "build_date": option_env!("WEIDA_BUILD_DATE"),
         "target": format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
         "features": [],
-        "protocols": {
-            "weida": weida::VERSION,
-            "mqtt": ["3.1.1", "5.0"],
-            "amqp": ["0-9-1", "1.0"],
-            "nats": ["core", "jetstream"],
-            "zmtp": ["3.0", "3.1"],
-        },
-        "store_format": crate::kept::ROW_VERSION,
+        "protocols": crate::registry::protocol_versions(),
+        "store_format": crate::persistence::ROW_VERSION,
     })
 }
 
@@ -44,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_3_version_as_json_wants_both_words_and_nothing_else() {
+    fn json_version_needs_both_flags_and_no_others() {
         let given = |words: &[&str]| asked(words.iter().map(OsString::from)).is_some();
         assert!(given(&["--version", "--json"]) && given(&["--json", "-V"]));
         assert!(!given(&["--version"]) && !given(&["--json"]) && !given(&[]));

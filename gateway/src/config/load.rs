@@ -1,319 +1,425 @@
-//! From files and environment to a checked [`Config`]. `[gateway.md 2.1]`
-//!
-//! `run`, `check` and every test go through [`load`]; there is no second way to a [`Config`].
+//! Reads the files and the environment, and runs the checks in order.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use toml::de::DeTable;
+use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RouteEnd};
+use weida_bridge::config::{Context, Diagnostics, Document, Location, MIB, Secret, Section};
 
-use super::report::Report;
-use super::schema;
 use super::settings::Settings;
-use super::tree::{self, Entry, Origin, Table, Value};
-use super::valid::Secret;
-use super::{build, environment};
-use crate::config::Config;
+use super::{
+    Config, Engine, RouteConfig, SyncMode, acl, admin, instances, limits, machine, process, route,
+    schema, telemetry,
+};
 
-/// Largest configuration file: some thousand routes.
-const MAX_FILE_BYTES: u64 = 1 << 20;
-/// Most files of `conf.d`.
+/// The name of the configuration file in the working directory.
+pub const DEFAULT_FILE: &str = "gateway.toml";
+
+/// The start of the names of environment variables that override keys.
+const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
+/// The largest configuration file, which holds a few thousand routes.
+const MAX_FILE_BYTES: u64 = MIB;
+/// The most files in `conf.d`.
 const MAX_FILES: usize = 256;
 
-/// Where configuration comes from.
+const TABLES: [&str; 6] = [
+    "gateway",
+    "admin",
+    "store",
+    "limits",
+    "telemetry",
+    "identity",
+];
+const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "tenant"];
+
+/// The sources of a configuration.
 #[derive(Clone, Default)]
 pub struct Input {
-    /// The file; `conf.d/*.toml` beside it is merged into it.
+    /// The main file. The files `conf.d/*.toml` beside it are merged into it.
     pub file: PathBuf,
-    /// Variables of the environment, of which `WEIDA_GATEWAY__...` override keys.
+    /// Environment variables. Those that start with `WEIDA_GATEWAY__` override keys.
     pub environment: Vec<(String, String)>,
-    /// Accept a worst-case memory above what the machine has.
+    /// Whether to accept limits that exceed the memory of this machine.
     pub allow_overcommit: bool,
+    /// The available protocols.
+    pub adapters: Vec<AnyAdapter>,
 }
 
-/// The environment may hold secrets.
+/// Omits the environment, which may contain secrets.
 impl std::fmt::Debug for Input {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Input")
             .field("file", &self.file)
-            .field("allow_overcommit", &self.allow_overcommit)
             .finish_non_exhaustive()
     }
 }
 
 impl Input {
-    /// The file with the overrides of this process's environment.
+    /// Combines a file with the environment of this process.
     #[must_use]
-    pub fn from_process(file: PathBuf) -> Self {
+    pub fn from_process(file: PathBuf, adapters: Vec<AnyAdapter>) -> Self {
         let environment = std::env::vars_os()
-            .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
         Self {
             file,
             environment,
             allow_overcommit: false,
+            adapters,
+        }
+    }
+
+    fn context(&self, allow_inline_secrets: bool) -> Context {
+        let adapters = self.adapters.clone();
+        let known_keys = LazyLock::new(move || schema::known_keys(&adapters));
+        Context {
+            folder: self.file.parent().map(Path::to_owned).unwrap_or_default(),
+            allow_inline_secrets,
+            environment: self.environment.clone(),
+            known_keys: Some(Arc::new(move || known_keys.clone())),
         }
     }
 }
 
-/// Where a checked configuration came from.
+/// The origin of a [`Config`].
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
-    /// To read it again.
+    /// The sources, for a reload.
     pub input: Input,
-    /// What was written there.
+    /// The values as they were written.
     pub settings: Settings,
+    /// The top-level table as it was written.
+    pub root: Section,
+    /// The tables that adapters and routes have read, with current key names.
+    pub(super) tables: Vec<(&'static str, Option<AnyAdapter>, Section)>,
 }
 
-/// Reads and checks everything; opens no socket.
+/// Loads and checks a configuration, without opening a socket. Also returns the warnings.
 ///
 /// # Errors
 ///
-/// The report with every finding when one of them is an error.
-pub fn load(input: &Input) -> Result<(Config, Report), Report> {
-    load_for(input, |_| Vec::new())
+/// Returns all diagnostics if one of them is an error.
+pub fn load(input: &Input) -> Result<(Config, Diagnostics), Diagnostics> {
+    load_from(input, None)
 }
 
-/// As [`load`]; `refuses` says what the parts of the process would refuse of a good configuration when they start.
+/// Like [`load`], with `text` in place of the main file.
 ///
 /// # Errors
 ///
-/// As [`load`].
-pub fn load_for(
-    input: &Input,
-    refuses: impl Fn(&Config) -> Vec<String>,
-) -> Result<(Config, Report), Report> {
-    load_text(input, None, refuses)
+/// Returns all diagnostics if one of them is an error.
+pub fn load_text(input: &Input, text: String) -> Result<(Config, Diagnostics), Diagnostics> {
+    load_from(input, Some(text))
 }
 
-/// As [`load_for`], with a text in the place of the file; what lies beside the file is read.
-///
-/// # Errors
-///
-/// As [`load`].
-pub fn load_text(
-    input: &Input,
-    text: Option<String>,
-    refuses: impl Fn(&Config) -> Vec<String>,
-) -> Result<(Config, Report), Report> {
-    let mut report = Report::default();
-    let (document, folder) = read(input, text, false, &mut report);
-    schema::walk(&document, &mut report);
-    // A document that did not parse would only repeat itself as missing keys.
-    let parsed = !report
-        .findings()
+fn load_from(input: &Input, text: Option<String>) -> Result<(Config, Diagnostics), Diagnostics> {
+    let mut out = Diagnostics::default();
+    let root = read(input, text, &mut out);
+    // Checking an unreadable document would only report the lost keys as missing.
+    if out
         .iter()
-        .any(|it| matches!(it.code, "E001" | "E002"));
-    let config = parsed
-        .then(|| build::build(&document, &folder, input, &mut report))
-        .flatten();
-    let config = config.map(|config| Config {
+        .any(|diagnostic| matches!(diagnostic.code, "E001" | "E002"))
+    {
+        return Err(out);
+    }
+    let config = build(&root, input, &mut out);
+    match out.has_errors() {
+        true => Err(out),
+        false => Ok((config, out)),
+    }
+}
+
+/// Builds the configuration, which is meaningful only if no error is reported.
+fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
+    let root = check_top_level(root, out);
+    let (gateway, allow_inline_secrets) = process::gateway(&root, &input.context(false), out);
+    let root = root.with_context(input.context(allow_inline_secrets));
+    let store = process::store(&root, &gateway.data_dir, out);
+    let (telemetry, audit) = telemetry::read(&root, &gateway.data_dir, out);
+    let machine_memory = machine::memory();
+    let (limits, memory) = limits::read(&root, machine_memory, out);
+    let settings = Arc::new(GatewaySettings {
+        name: Arc::clone(&gateway.name),
+        drain_timeout: gateway.component_drain_timeout(),
+        limits,
+        machine_memory,
+        store_is_durable: store.engine != Engine::Memory,
+        store_syncs: store.sync != SyncMode::Off,
+        credentials: acl::credentials(&root, out),
+        identity: process::identity(&root, &gateway.data_dir, out),
+    });
+
+    let mut tables = instances::read(&root, &input.adapters, &settings, out);
+    let tenants = limits::tenants(&root, out);
+    limits::fit_sessions(
+        &mut tables.instances,
+        &settings.limits,
+        &tenants,
+        &root,
+        out,
+    );
+    let scope = route::Scope {
+        root: &root,
+        adapters: &input.adapters,
+        instances: &tables.instances,
+        settings: &settings,
+    };
+    let (routes, disabled_routes) = route::load(scope, out);
+    let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
+    limits::fit_message_sizes(&mut tables.instances, &ends, &settings.limits, out);
+    ends.extend(disabled_routes.iter().flat_map(RouteConfig::ends));
+
+    // A table with an error would only cause follow-up errors from here on.
+    let mut instances = tables.instances;
+    instances.retain(|table| {
+        !tables
+            .broken
+            .contains(&(table.adapter.role, Arc::clone(&table.name)))
+    });
+    let acl = acl::read(&root, &instances, out);
+    let adapters = input.adapters.iter();
+    let adapters = adapters.filter(|adapter| {
+        !adapter.shared || instances::are_complete(adapter, &instances, &root, &input.adapters)
+    });
+    let components = adapters
+        .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
+        .collect();
+
+    let mut read_tables = Vec::new();
+    for AnyInstance {
+        adapter, section, ..
+    } in &instances
+    {
+        read_tables.push((
+            adapter.role.as_str(),
+            Some(adapter.clone()),
+            section.clone(),
+        ));
+    }
+    for (route, from) in routes
+        .iter()
+        .filter_map(|route| Some((route, route.from.as_ref()?)))
+    {
+        read_tables.push(("route", None, route.section.clone()));
+        for (path, end) in [("route.from", from), ("route.to", &route.to)] {
+            read_tables.push((path, Some(end.adapter.clone()), end.section.clone()));
+        }
+    }
+    read_tables.extend(acl.iter().map(|rule| ("acl", None, rule.section.clone())));
+
+    let config = Config {
+        admin: admin::read(&root, &gateway.data_dir, out),
+        gateway,
+        settings,
+        memory,
+        instances: instances.into(),
+        required_brokers: tables.required,
+        components,
+        routes,
+        disabled_routes,
+        tenants,
+        acl,
+        store,
+        telemetry,
+        audit,
         loaded: Arc::new(Loaded {
             input: input.clone(),
-            settings: Settings::of(&document, &report.lines()),
+            settings: Settings::of(&root),
+            root,
+            tables: read_tables,
         }),
-        ..config
-    });
-    if let Some(config) = config.as_ref().filter(|_| !report.has_errors()) {
-        // Each case that is known has a finding of its own above.
-        for refused in refuses(config) {
-            let help = "an adapter could not start with it";
-            report.error("E056", &Origin::Whole, "", refused, help);
-        }
-    }
-    report.sort();
-    match config {
-        Some(config) if !report.has_errors() => Ok((config, report)),
-        _ => Err(report),
-    }
-}
-
-/// The file, `conf.d` and the environment as one document, and the folder that relative paths start from. With `torn`, what can be
-/// read of a file that is not TOML throughout is taken.
-fn read(input: &Input, text: Option<String>, torn: bool, report: &mut Report) -> (Table, PathBuf) {
-    let document = match text {
-        Some(text) => parse(&input.file, text, torn, report),
-        None => read_file(&input.file, torn, report),
     };
-    let mut document = document.unwrap_or_default();
-    let folder = parent(&input.file);
-    for file in conf_d(&folder, report) {
-        if let Some(table) = read_file(&file, torn, report) {
-            merge(&mut document, table, "", report);
-        }
-    }
-    environment::apply(&mut document, &input.environment, report);
-    (document, folder)
+    limits::check_memory(&config, out);
+    config
 }
 
-/// The password files that `[[credential]]` names, which need not exist yet; nothing else is checked.
+/// Reports unknown top-level keys and tables with the wrong kind of brackets.
+fn check_top_level(root: &Section, out: &mut Diagnostics) -> Section {
+    let mut reader = root.reader();
+    reader.skip(&ARRAYS);
+    reader.skip(&TABLES);
+    reader.finish(out);
+    let json = root.to_json();
+    let mut ignored = Vec::new();
+    for key in root.keys() {
+        let is_array = |items: &Vec<serde_json::Value>| items.iter().all(|item| item.is_object());
+        let (expected, header) = if TABLES.contains(&key) && !root.is_table(key) {
+            ("a table", format!("`[{key}]`, with single brackets"))
+        } else if ARRAYS.contains(&key) && !json[key].as_array().is_some_and(is_array) {
+            (
+                "an array of tables",
+                format!("`[[{key}]]`, with double brackets"),
+            )
+        } else {
+            continue;
+        };
+        let location = root.key(key);
+        if location.is_override() {
+            let help = format!("name a key of a table that a file starts with {header}");
+            out.error("E014", location, "the variable matches no key", help);
+            ignored.push(key);
+        } else {
+            let help = format!("write its keys below the header {header}");
+            out.error(
+                "E005",
+                location,
+                format!("`{key}` must be {expected}"),
+                help,
+            );
+        }
+    }
+    if !root.has("listener") && !root.has("broker") {
+        let help = "add a `[[broker]]` or a `[[listener]]`, or run `weida-gateway init`";
+        out.error(
+            "E009",
+            root.key("broker"),
+            "there is no broker and no listener",
+            help,
+        );
+    }
+    root.without(&ignored)
+}
+
+/// Merges the main file, `conf.d` and the environment. Inline secrets are allowed.
+fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
+    let context = input.context(true);
+    let mut document = Document::new(&input.file);
+    let location = document.root().location();
+    let mut files = included_files(&context.folder.join("conf.d"), &location, out);
+    match text {
+        Some(text) => document.add_file(&input.file, text.as_bytes(), out),
+        None => files.insert(0, input.file.clone()),
+    }
+    for path in files {
+        if let Some(bytes) = read_file(&path, &location, out) {
+            document.add_file(&path, &bytes, out);
+        }
+    }
+    let mut variables: Vec<&(String, String)> = input.environment.iter().collect();
+    variables.sort();
+    for (name, value) in variables {
+        if let Some(path) = name.strip_prefix(OVERRIDE_PREFIX) {
+            document.add_override(name, &path.split("__").collect::<Vec<_>>(), value, out);
+        }
+    }
+    document.root().with_context(context)
+}
+
+fn read_file(path: &Path, location: &Location, out: &mut Diagnostics) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    let (problem, help) = match read {
+        Ok(_) if bytes.len() as u64 <= MAX_FILE_BYTES => return Some(bytes),
+        Ok(_) => (
+            "it is larger than 1 MiB".to_owned(),
+            "split it into files in `conf.d`",
+        ),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (
+            error.to_string(),
+            "run `weida-gateway init` to create it, or name another file with `--config FILE`",
+        ),
+        Err(error) => (
+            error.to_string(),
+            "let the user that runs the gateway read the file",
+        ),
+    };
+    out.error(
+        "E001",
+        location,
+        format!("cannot read {}: {problem}", path.display()),
+        help,
+    );
+    None
+}
+
+/// Lists the `*.toml` files of `folder`, sorted by name.
+fn included_files(folder: &Path, location: &Location, out: &mut Diagnostics) -> Vec<PathBuf> {
+    let (problem, help) = match std::fs::read_dir(folder) {
+        Ok(entries) => {
+            let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+            files.retain(|path| {
+                path.extension()
+                    .is_some_and(|extension| extension == "toml")
+            });
+            files.sort();
+            if files.len() <= MAX_FILES {
+                return files;
+            }
+            (
+                format!("it has more than {MAX_FILES} files"),
+                "merge some of the files",
+            )
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        Err(error) => (
+            error.to_string(),
+            "let the user that runs the gateway read the folder",
+        ),
+    };
+    out.error(
+        "E001",
+        location,
+        format!("cannot read {}: {problem}", folder.display()),
+        help,
+    );
+    Vec::new()
+}
+
+/// Returns the password files of `[[credential]]`, which need not exist. Checks nothing else.
 ///
 /// # Errors
 ///
-/// The report when a file can't be read or parsed.
-pub fn credential_files(input: &Input) -> Result<Vec<PathBuf>, Report> {
-    let mut report = Report::default();
-    let (document, folder) = read(input, None, false, &mut report);
-    if report.has_errors() {
-        report.sort();
-        return Err(report);
+/// Fails if the configuration cannot be read or is not valid TOML.
+pub fn credential_files(input: &Input) -> Result<Vec<PathBuf>, Diagnostics> {
+    let mut out = Diagnostics::default();
+    let root = read(input, None, &mut out);
+    if out.has_errors() {
+        return Err(out);
     }
-    Ok(build::credential_files(&document, &folder))
+    let file = |section: &Section| section.text("file").map(|file| root.resolve_path(file));
+    Ok(root
+        .sections("credential")
+        .iter()
+        .filter_map(file)
+        .collect())
 }
 
-/// Where the admin pages of a running gateway are, as far as its configuration says; of the rest nothing is asked, for the file may
-/// have been changed since it was started.
+/// How to reach the admin API of a running gateway.
 #[derive(Debug)]
 pub struct AdminPlace {
     /// The Unix socket.
     pub socket: Option<PathBuf>,
-    /// The address, or why it is not known.
-    pub bind: Result<SocketAddr, Report>,
-    /// `admin.token`, where it can be read.
+    /// The TCP address, or why it is unknown.
+    pub bind: Result<SocketAddr, Diagnostics>,
+    /// The token, if it is configured and readable.
     pub token: Option<Secret>,
-    /// The address is one of TLS.
+    /// Whether the TCP address uses TLS.
     pub speaks_tls: bool,
 }
 
-/// Reads where the admin pages are; nothing else is checked.
+/// Reads only `[admin]` and `data_dir`. The rest of the configuration may be invalid.
 #[must_use]
 pub fn admin_place(input: &Input) -> AdminPlace {
-    let mut report = Report::default();
-    let (document, folder) = read(input, None, true, &mut report);
-    // What cannot be read may have said another address: none is guessed.
-    let whole = !report.has_errors();
-    schema::walk(&document, &mut report);
-    let (socket, bind, token, speaks_tls) =
-        build::admin_place(&document, &folder, whole, &mut report);
-    report.sort();
+    let mut out = Diagnostics::default();
+    let root = read(input, None, &mut out);
+    // The unreadable part may have set other values, so defaults would be a guess.
+    let is_known = |key| !out.has_errors() || root.has(key);
+    let (knows_folder, knows_bind) = (is_known("gateway.data_dir"), is_known("admin.bind"));
+    let (gateway, _) = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
+    let section = root.section("admin");
+    let admin = admin::read(&root, &gateway.data_dir, &mut Diagnostics::default());
+    let socket = admin
+        .socket
+        .filter(|socket| socket.required || knows_folder);
+    let bind = admin::address(&section, &mut out).filter(|_| knows_bind);
     AdminPlace {
-        socket,
-        bind: bind.ok_or(report),
-        token,
-        speaks_tls,
-    }
-}
-
-/// The folder that relative paths of the file start from.
-fn parent(file: &Path) -> PathBuf {
-    file.parent().map(Path::to_owned).unwrap_or_default()
-}
-
-fn read_file(path: &Path, torn: bool, report: &mut Report) -> Option<Table> {
-    let read = File::open(path).and_then(|file| {
-        let mut bytes = Vec::new();
-        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    });
-    let bytes = match read {
-        Ok(bytes) if bytes.len() as u64 > MAX_FILE_BYTES => {
-            report.add_source(path.to_owned(), String::new());
-            let message = format!(
-                "{} has more than {} KiB",
-                path.display(),
-                MAX_FILE_BYTES >> 10
-            );
-            let help = "split it into files of `conf.d`".to_owned();
-            report.error("E001", &Origin::Whole, "", message, help);
-            return None;
-        }
-        Ok(bytes) => bytes,
-        Err(error) => {
-            report.add_source(path.to_owned(), String::new());
-            let message = format!("can't read {}: {error}", path.display());
-            let help = match error.kind() {
-                std::io::ErrorKind::NotFound => {
-                    "name the file with `--config FILE`, or try `weida-gateway quickstart`, which writes one"
-                }
-                _ => "`--config` names a file that the user who runs the gateway can read",
-            };
-            report.error("E001", &Origin::Whole, "", message, help);
-            return None;
-        }
-    };
-    let text = match String::from_utf8(bytes) {
-        Ok(text) => text,
-        Err(error) => {
-            let at = error.utf8_error().valid_up_to();
-            let text = String::from_utf8_lossy(error.as_bytes()).into_owned();
-            let file = report.add_source(path.to_owned(), text);
-            let at = Origin::File { file, span: at..at };
-            report.error(
-                "E002",
-                &at,
-                "",
-                "not UTF-8 from here on",
-                "save the file as UTF-8",
-            );
-            return None;
-        }
-    };
-    parse(path, text, torn, report)
-}
-
-fn parse(path: &Path, text: String, torn: bool, report: &mut Report) -> Option<Table> {
-    let file = report.add_source(path.to_owned(), text.clone());
-    let (table, errors) = DeTable::parse_recoverable(&text);
-    for error in &errors {
-        let span = error.span().unwrap_or(0..0);
-        report.error(
-            "E002",
-            &Origin::File { file, span },
-            "",
-            error.message(),
-            "a table is `[name]` or `[[name]]`, a line is `key = value`, and text stands between `\"`",
-        );
-    }
-    (torn || errors.is_empty()).then(|| tree::from_toml(&table, file))
-}
-
-/// `*.toml` of the folder `conf.d`, in byte order of their names.
-fn conf_d(folder: &Path, report: &mut Report) -> Vec<PathBuf> {
-    let folder = folder.join("conf.d");
-    let entries = match std::fs::read_dir(&folder) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
-        Err(error) => {
-            let message = format!("can't read {}: {error}", folder.display());
-            let help = "the user that runs the gateway must be able to read it";
-            report.error("E001", &Origin::Whole, "", message, help);
-            return Vec::new();
-        }
-    };
-    let mut files: Vec<PathBuf> = entries
-        .filter_map(Result::ok)
-        .map(|entry| entry.path())
-        .filter(|path| path.extension().is_some_and(|it| it == "toml"))
-        .collect();
-    files.sort();
-    if files.len() > MAX_FILES {
-        let message = format!("{} has more than {MAX_FILES} files", folder.display());
-        report.error("E001", &Origin::Whole, "", message, "unite some of them");
-        files.clear();
-    }
-    files
-}
-
-/// Adds `from` to `into`: arrays of tables are joined, tables united, and a value written twice is an error.
-fn merge(into: &mut Table, from: Table, path: &str, report: &mut Report) {
-    for entry in from.entries {
-        let here = schema::join(path, &entry.key);
-        let Some(present) = into.entry_mut(&entry.key) else {
-            into.entries.push(entry);
-            continue;
-        };
-        let Entry { key, origin, node } = entry;
-        match (&mut present.node.value, node.value) {
-            (Value::Table(a), Value::Table(b)) => merge(a, b, &here, report),
-            (Value::Array(a), Value::Array(b)) if path.is_empty() => a.extend(b),
-            _ => {
-                let message = format!("`{key}` is already set by another file");
-                let help = "nothing is ever overridden: keep it in one of the files";
-                report.error("E010", &origin, &here, message, help);
-            }
-        }
+        socket: socket.map(|socket| socket.path),
+        bind: bind.ok_or(out),
+        token: admin.token,
+        speaks_tls: section.has("cert_file"),
     }
 }

@@ -1,41 +1,112 @@
-//! Configuration: the file as written, and the checked values that travel.
+//! Loads and checks the configuration.
 //!
 //! ```text
-//! files + environment -> tree -> schema walk -> builders and cross checks -> Config
-//!                                     \____________ Report ____________/
+//! files, environment -> process tables -> listeners, brokers -> routes, ACLs -> components
 //! ```
 //!
-//! Only [`valid::Config`] leaves this module; whoever holds one may rely on every cross check.
+//! Each step reports its errors and continues, so that `check` lists all of them at once. The
+//! keys of a protocol are defined and checked by its adapter.
 
-mod build;
-mod defaults;
-mod environment;
-mod excerpt;
-mod json_schema;
-mod keys;
+mod acl;
+mod admin;
+mod instances;
+mod limits;
 mod load;
+mod machine;
+mod names;
 pub mod passwd;
+mod process;
 mod reference;
-mod report;
-mod restart;
+mod route;
 mod schema;
 pub mod settings;
-mod small_file;
+mod telemetry;
 mod tokens;
-mod tree;
-mod units;
-pub mod valid;
 
-pub(crate) use build::judge_series;
-pub use build::{certificate_end, summary};
-pub use defaults::{DefaultKey, default_file, defaults};
-pub use json_schema::json_schema;
-pub use load::{
-    AdminPlace, Input, Loaded, admin_place, credential_files, load, load_for, load_text,
+use std::sync::Arc;
+
+use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
+use weida_bridge::auth::AclRule;
+pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
+
+pub use self::admin::{Admin, AdminSocket};
+pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
+pub use self::load::{
+    AdminPlace, DEFAULT_FILE, Input, Loaded, admin_place, credential_files, load, load_text,
 };
-pub use reference::{KeyPage, bounds, keys, later_keys, reference};
-pub use report::{Finding, Report, Severity};
-pub use restart::{CANNOT, needs_restart};
-pub(crate) use small_file::read_small;
-pub use tokens::{Role, TokenLine, tokens};
-pub use valid::Config;
+use self::names::unique_name;
+pub use self::process::{Engine, Gateway, StoreSettings, SyncMode};
+pub use self::reference::{DefaultKey, KeyPage, default_file, defaults, keys, reference};
+pub use self::route::*;
+pub use self::schema::json_schema;
+pub use self::settings::{CANNOT, needs_restart};
+pub use self::telemetry::{
+    AuditSettings, AuditTo, FilterError, LINES_PER_SECOND, LogFormat, Otlp, OtlpProtocol,
+    Telemetry, parse_log_filter,
+};
+pub use self::tokens::{Role, TokenLine, token_digest, tokens};
+
+/// A configuration that has passed every check, with all defaults filled in.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// `[gateway]`.
+    pub gateway: Gateway,
+    /// The settings that adapters depend on, such as limits, identity and password files.
+    pub settings: Arc<GatewaySettings>,
+    /// The thresholds of memory pressure. `None` if the size of the memory is unknown.
+    pub memory: Option<MemoryLimits>,
+    /// The listeners in file order, followed by the brokers.
+    pub instances: Arc<[AnyInstance]>,
+    /// The brokers that must have connected before the gateway is ready.
+    pub required_brokers: Vec<Arc<str>>,
+    /// The components to run.
+    pub components: Vec<AnySpec>,
+    /// The routes in file order.
+    pub routes: Vec<RouteConfig>,
+    /// The routes with `enabled = false`.
+    pub disabled_routes: Vec<RouteConfig>,
+    /// The tenants that have limits.
+    pub tenants: Vec<Tenant>,
+    /// The ACL rules in file order.
+    pub acl: Vec<AclRule>,
+    /// `[store]`.
+    pub store: StoreSettings,
+    /// `[admin]`.
+    pub admin: Admin,
+    /// `[telemetry]`, except the audit log.
+    pub telemetry: Telemetry,
+    /// `[telemetry.audit]`.
+    pub audit: AuditSettings,
+    /// Where the configuration came from.
+    pub loaded: Arc<Loaded>,
+}
+
+impl Config {
+    /// Returns the listeners in file order.
+    pub fn listeners(&self) -> impl Iterator<Item = &AnyInstance> {
+        self.instances
+            .iter()
+            .filter(|instance| instance.listener().is_some())
+    }
+
+    /// Returns the brokers in file order.
+    pub fn brokers(&self) -> impl Iterator<Item = &AnyInstance> {
+        self.instances
+            .iter()
+            .filter(|instance| instance.broker().is_some())
+    }
+
+    /// Returns the listener of this name, or else the broker.
+    #[must_use]
+    pub fn instance(&self, name: &str) -> Option<&AnyInstance> {
+        self.instances
+            .iter()
+            .find(|instance| &*instance.name == name)
+    }
+
+    /// Returns whether the broker of this name has `required = true`.
+    #[must_use]
+    pub fn is_required(&self, broker: &str) -> bool {
+        self.required_brokers.iter().any(|name| &**name == broker)
+    }
+}

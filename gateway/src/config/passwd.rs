@@ -1,142 +1,109 @@
-//! The password file: one `NAME:HASH` line per user, hashed with argon2id. `[mqtt 9.1]`
+//! The password file, which has one `NAME:HASH` line per user.
 //!
-//! Anything but a good line makes the whole file refused: a file half understood would lock out, or let in, the wrong
-//! people.
+//! One invalid line rejects the whole file, because skipping it could lock a user out.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
+use weida_bridge::auth::scram;
 
-/// Memory of one hash, in KiB.
-const MEMORY_KIB: u32 = 19_456;
-/// Passes of one hash.
-const PASSES: u32 = 2;
-/// Lanes of one hash.
-const LANES: u32 = 1;
-/// Longest user name. `[mqtt 8.1]`
+/// The longest user name.
 pub const MAX_NAME_BYTES: usize = 128;
-/// Longest password. `[mqtt 8.1]`
+/// The longest password.
 pub const MAX_PASSWORD_BYTES: usize = 512;
 
-/// Users and their hashes, in file order.
+/// The users of a password file with their hashes, in file order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct File {
     users: Vec<(String, String)>,
 }
 
-/// How a password is stored.
+/// The way a password is hashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Scheme {
-    /// For clients that say it, behind TLS.
+    /// Argon2id, for clients that send their password.
     #[default]
     Argon2id,
-    /// For clients that only prove it; those that say it are understood too. Cheaper to guess when the file is stolen.
-    #[cfg(feature = "scram")]
+    /// SCRAM-SHA-256, which also serves SCRAM clients but is cheaper to crack.
     Scram,
 }
 
-/// Why a password file or a password is refused.
+/// The reason why a password file, name or password is rejected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PasswdError {
-    /// Not text.
-    #[error("line {line}: not UTF-8")]
-    NotUtf8 {
-        /// 1-based.
-        line: usize,
-    },
-    /// A line is no `NAME:$argon2id$...`.
+    /// A line is not `NAME:HASH`.
     #[error("line {line}: {reason}")]
     Line {
-        /// 1-based.
+        /// The 1-based line number.
         line: usize,
-        /// What is wrong with it.
+        /// What is wrong with the line.
         reason: &'static str,
     },
-    /// A user stands twice.
-    #[error("line {line}: the user stands on line {first} already")]
-    Twice {
-        /// 1-based.
-        line: usize,
-        /// 1-based.
-        first: usize,
-    },
-    /// A name that no client could send, or that a grant would misread.
-    #[error("{name:?} is no user name: {reason}")]
+    /// A user name is invalid.
+    #[error("{name:?} is not a valid user name: {reason}")]
     Name {
-        /// As given.
+        /// The name.
         name: String,
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// The password is empty or too long.
-    #[error("a password has 1 to {MAX_PASSWORD_BYTES} bytes, this one has {got_bytes}")]
-    Length {
-        /// Its length.
-        got_bytes: usize,
-    },
-    /// SCRAM compares passwords as text, and some characters have no one form.
-    #[error("SCRAM does not take a password with these characters")]
+    /// A password is empty or too long.
+    #[error("a password must have 1 to {MAX_PASSWORD_BYTES} bytes, but this one has {0}")]
+    Length(usize),
+    /// SASLprep rejects a password.
+    #[error("the password has characters that SCRAM does not allow")]
     Characters,
     /// Hashing failed.
-    #[error("can't hash: {0}")]
+    #[error("cannot hash the password: {0}")]
     Hash(argon2::password_hash::Error),
     /// The file could not be written.
-    #[error("can't write the file")]
-    Io(#[from] std::io::Error),
+    #[error("cannot write the file")]
+    Io(#[from] io::Error),
 }
 
 impl File {
-    /// Reads the lines of a password file. No blank line, no comment: every line is a user.
+    /// Parses a password file, which has no empty lines or comments.
     ///
     /// # Errors
     ///
-    /// The first line that is no user.
+    /// Fails at the first invalid line.
     pub fn parse(bytes: &[u8]) -> Result<Self, PasswdError> {
-        let mut users: Vec<(String, String)> = Vec::new();
-        let body = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-        if bytes.is_empty() {
-            return Ok(Self::default());
-        }
-        for (index, raw) in body.split(|byte| *byte == b'\n').enumerate() {
-            let line = index + 1;
-            let text = std::str::from_utf8(raw).map_err(|_| PasswdError::NotUtf8 { line })?;
-            let reason = |reason| PasswdError::Line { line, reason };
-            let (name, hash) = text
-                .split_once(':')
-                .ok_or_else(|| reason("no `:` after the user name"))?;
-            check_name(name).map_err(|_| reason("not a user name in front of `:`"))?;
-            check_hash(hash).map_err(reason)?;
-            if let Some(first) = users.iter().position(|(known, _)| known == name) {
-                return Err(PasswdError::Twice {
-                    line,
-                    first: first + 1,
-                });
+        let mut file = Self::default();
+        for (text, line) in bytes.split_inclusive(|byte| *byte == b'\n').zip(1..) {
+            let invalid = |reason| PasswdError::Line { line, reason };
+            let text = str::from_utf8(text).map_err(|_| invalid("invalid UTF-8"))?;
+            let user = text.trim_end_matches('\n').split_once(':');
+            let (name, hash) = user.ok_or_else(|| invalid("expected `NAME:HASH`"))?;
+            check_name(name).map_err(|_| invalid("invalid user name"))?;
+            check_hash(hash).map_err(invalid)?;
+            if file.contains(name) {
+                return Err(invalid("the user is listed twice"));
             }
-            users.push((name.to_owned(), hash.to_owned()));
+            file.users.push((name.to_owned(), hash.to_owned()));
         }
-        Ok(Self { users })
+        Ok(file)
     }
 
-    /// Names in file order.
+    /// Returns the user names in file order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.users.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether there is such a user.
+    /// Returns whether the user exists.
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {
-        self.users.iter().any(|(known, _)| known == name)
+        self.names().any(|known| known == name)
     }
 
-    /// Sets or replaces the password of a user; `scheme` says how it is stored.
+    /// Adds a user, or replaces the user's password.
     ///
     /// # Errors
     ///
-    /// [`PasswdError::Name`], [`PasswdError::Length`], [`PasswdError::Hash`].
+    /// Fails if the name or the password is invalid.
     pub fn set(&mut self, name: &str, password: &str, scheme: Scheme) -> Result<(), PasswdError> {
         check_name(name)?;
         let hash = hash(password, scheme)?;
@@ -147,58 +114,54 @@ impl File {
         Ok(())
     }
 
-    /// Removes a user; false when there was none.
+    /// Removes a user. Returns whether the user existed.
     pub fn delete(&mut self, name: &str) -> bool {
-        let before = self.users.len();
+        let existed = self.contains(name);
         self.users.retain(|(known, _)| known != name);
-        self.users.len() != before
+        existed
     }
 
-    /// Whether the password is the user's. Takes tens of milliseconds.
+    /// Checks a user's password. This takes tens of milliseconds.
     #[must_use]
     pub fn verify(&self, name: &str, password: &str) -> bool {
         let Some((_, hash)) = self.users.iter().find(|(known, _)| known == name) else {
             return false;
         };
-        #[cfg(feature = "scram")]
-        if weida_mqtt::is_scram_hash(hash) {
-            return weida_mqtt::scram_verify(hash, password);
+        match scram::Verifier::parse(hash) {
+            Some(verifier) => verifier.matches(password.as_bytes()),
+            None => PasswordHash::new(hash)
+                .and_then(|hash| Argon2::default().verify_password(password.as_bytes(), &hash))
+                .is_ok(),
         }
-        PasswordHash::new(hash).is_ok_and(|hash| {
-            Argon2::default()
-                .verify_password(password.as_bytes(), &hash)
-                .is_ok()
-        })
     }
 
-    /// Keeps other editors out from before a file is read until after it is saved: without it, two of them at once would
-    /// both answer "done" and one change would be gone. Waits for the other one.
+    /// Waits until no other process edits a password file in the folder of `path`.
     ///
-    /// The lock is on the folder, because saving puts another file in the place of this one.
+    /// Hold the lock from reading until saving. It is on the folder, because saving replaces the
+    /// file.
     ///
     /// # Errors
     ///
-    /// When the folder cannot be opened.
-    pub fn lock(path: &Path) -> std::io::Result<Lock> {
+    /// Fails if the folder cannot be opened.
+    pub fn lock(path: &Path) -> io::Result<Lock> {
         let folder = std::fs::File::open(folder_of(path))?;
         folder.lock()?;
         Ok(Lock { _folder: folder })
     }
 
-    /// Replaces the file at once: written beside it, synced, renamed. Mode 0600 when new, else as it was.
+    /// Replaces the file atomically. It keeps its mode, and a new file gets mode 0600.
     ///
     /// # Errors
     ///
-    /// [`PasswdError::Io`].
+    /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), PasswdError> {
         let folder = folder_of(path);
-        // A temporary file has mode 0600 from its first moment.
         let mut file = tempfile::NamedTempFile::new_in(folder)?;
         for (name, hash) in &self.users {
             writeln!(file, "{name}:{hash}")?;
         }
-        if let Ok(meta) = std::fs::metadata(path) {
-            file.as_file().set_permissions(meta.permissions())?;
+        if let Ok(metadata) = std::fs::metadata(path) {
+            file.as_file().set_permissions(metadata.permissions())?;
         }
         file.as_file().sync_all()?;
         file.persist(path).map_err(|error| error.error)?;
@@ -207,27 +170,24 @@ impl File {
     }
 }
 
-/// The right to edit the password files of a folder; given up when dropped.
+/// An exclusive lock on the password files of a folder, released on drop.
 #[derive(Debug)]
 pub struct Lock {
     _folder: std::fs::File,
 }
 
 fn folder_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
-        _ => Path::new("."),
-    }
+    path.parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 fn check_name(name: &str) -> Result<(), PasswdError> {
-    let reason = if name.is_empty() {
-        "it is empty"
-    } else if name.len() > MAX_NAME_BYTES {
-        "it has more than 128 bytes"
+    let reason = if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+        "it must have 1 to 128 bytes"
     } else if name.contains(':') {
         "it contains `:`"
-    } else if name.chars().any(char::is_control) {
+    } else if name.contains(char::is_control) {
         "it contains a control character"
     } else if name.trim() != name {
         "it starts or ends with a space"
@@ -240,45 +200,37 @@ fn check_name(name: &str) -> Result<(), PasswdError> {
     })
 }
 
-/// A PHC string of argon2id with salt and output, or what SCRAM checks; other algorithms are refused at load.
 fn check_hash(hash: &str) -> Result<(), &'static str> {
-    #[cfg(feature = "scram")]
-    if weida_mqtt::is_scram_hash(hash) {
+    if scram::Verifier::parse(hash).is_some() {
         return Ok(());
     }
-    let parsed = PasswordHash::new(hash).map_err(|_| "no hash after `:`")?;
-    if parsed.algorithm != argon2::ARGON2ID_IDENT {
-        return Err("the hash is not argon2id");
+    let hash = PasswordHash::new(hash).map_err(|_| "expected a hash after `:`")?;
+    if hash.algorithm != argon2::ARGON2ID_IDENT || hash.version != Some(Version::V0x13.into()) {
+        return Err("the hash is not argon2id version 19");
     }
-    if parsed.version != Some(u32::from(Version::V0x13)) {
-        return Err("the hash is not of version 19");
-    }
-    let params = Params::try_from(&parsed).map_err(|_| "the parameters of the hash are odd")?;
-    // A line of a file must not be able to make every login take a gigabyte.
+    let params = Params::try_from(&hash).map_err(|_| "the hash has invalid parameters")?;
+    // One line must not be able to make a login exhaust the machine.
     if params.m_cost() > 1024 * 1024 || params.t_cost() > 64 || params.p_cost() > 16 {
         return Err("the parameters of the hash are too large");
     }
-    if parsed.salt.is_none() || parsed.hash.is_none() {
+    if hash.salt.is_none() || hash.hash.is_none() {
         return Err("the hash has no salt or no output");
     }
     Ok(())
 }
 
 fn hash(password: &str, scheme: Scheme) -> Result<String, PasswdError> {
-    let got_bytes = password.len();
-    if got_bytes == 0 || got_bytes > MAX_PASSWORD_BYTES {
-        return Err(PasswdError::Length { got_bytes });
+    if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) {
+        return Err(PasswdError::Length(password.len()));
     }
-    match scheme {
-        Scheme::Argon2id => {}
-        #[cfg(feature = "scram")]
-        Scheme::Scram => return weida_mqtt::scram_hash(password).ok_or(PasswdError::Characters),
+    if scheme == Scheme::Scram {
+        return scram::hash(password).ok_or(PasswdError::Characters);
     }
-    let params = Params::new(MEMORY_KIB, PASSES, LANES, None)
-        .map_err(|error| PasswdError::Hash(error.into()))?;
+    // The default parameters are OWASP's: 19 MiB, two passes and one lane.
+    let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::DEFAULT);
     let salt = SaltString::generate(&mut OsRng);
-    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+    let hash = argon2
         .hash_password(password.as_bytes(), &salt)
-        .map(|hash| hash.to_string())
-        .map_err(PasswdError::Hash)
+        .map_err(PasswdError::Hash)?;
+    Ok(hash.to_string())
 }

@@ -1,242 +1,255 @@
-//! The reference page, written from the table of keys, so that page and loader can't disagree.
+//! The reference page, the manual's keys and the defaults, all generated from the schemas.
 
-use std::fmt::Write as _;
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+use weida_bridge::adapter::AnyAdapter;
+use weida_bridge::config::legacy::{self, Change};
+use weida_bridge::config::{Section, schema};
 
-use super::keys::{Key, Kind, ROOT, State};
-use super::units::{show_duration, show_size};
+use super::Loaded;
+use super::schema::{TableSchema, tables};
 
-/// Markdown tables of every key this version knows, one section per table of the file.
-#[must_use]
-pub fn reference() -> String {
-    let mut out = String::new();
-    for key in ROOT {
-        section(key, key.name, &mut out);
-    }
-    out
+/// One key of a table, or of a table nested in it.
+struct Key<'a> {
+    /// The dotted path within the table.
+    path: String,
+    schema: &'a Value,
+    is_required: bool,
 }
 
-/// One key as a manual shows it.
+impl Key<'_> {
+    /// Returns the default, unless it is derived, empty or a table.
+    fn default(&self) -> Option<&Value> {
+        let is_shown = |value: &&Value| !value.is_object() && **value != Value::Array(Vec::new());
+        self.schema.get("default").filter(is_shown)
+    }
+}
+
+/// Lists the keys of a table in declaration order, each followed by the keys nested in it.
+fn flatten<'a>(table: &'a Value, prefix: &str) -> Vec<Key<'a>> {
+    let required = schema::table(table).and_then(|table| table["required"].as_array());
+    let mut keys = Vec::new();
+    for (name, schema) in schema::properties(table) {
+        let is_required = required.into_iter().flatten().any(|key| key == name);
+        keys.push(Key {
+            path: format!("{prefix}{name}"),
+            schema,
+            is_required,
+        });
+        keys.extend(flatten(schema, &format!("{prefix}{name}.")));
+    }
+    keys
+}
+
+/// Describes the values that a key accepts.
+fn value_type(schema: &Value) -> String {
+    let choices = schema::choices(schema);
+    let mut options: Vec<String> = choices
+        .iter()
+        .map(|(value, _)| format!("`{value}`"))
+        .collect();
+    let is_open = |option: &&Value| schema::choices(option).is_empty();
+    options.extend(schema::alternatives(schema).filter(is_open).map(value_type));
+    let types = schema["type"].as_array().into_iter().flatten();
+    options.extend(types.filter_map(Value::as_str).map(str::to_owned));
+    if !options.is_empty() {
+        return options.join(", ");
+    }
+    let name = schema["x-type"]
+        .as_str()
+        .or(schema["type"].as_str())
+        .unwrap_or("any");
+    match (name, &schema["x-range"][0], &schema["x-range"][1]) {
+        (_, Value::String(min), Value::String(max)) => format!("{name}, {min} to {max}"),
+        ("integer" | "number", ..) if schema.get("maximum").is_some() => {
+            format!("{} to {}", schema["minimum"], schema["maximum"])
+        }
+        ("array", ..) => format!("array of {}", value_type(&schema["items"])),
+        ("object", ..) => "table".to_owned(),
+        _ => name.to_owned(),
+    }
+}
+
+impl TableSchema {
+    fn header(&self) -> String {
+        match self.path.split_once('.') {
+            None if self.repeated => format!("[[{}]]", self.path),
+            _ => format!("[{}]", self.path),
+        }
+    }
+
+    fn title(&self) -> String {
+        let Some(adapter) = &self.adapter else {
+            return format!("### `{}`", self.header());
+        };
+        match self.path.split_once('.') {
+            Some((_, end)) => format!("#### `{end}`: {} {}", adapter.title, adapter.role.as_str()),
+            None => format!("#### `{}`: {}", self.header(), adapter.title),
+        }
+    }
+}
+
+/// Returns the Markdown tables of all keys, followed by the keys of earlier versions.
+#[must_use]
+pub fn reference(adapters: &[AnyAdapter]) -> String {
+    let mut page = String::new();
+    for table in tables(adapters) {
+        let keys = flatten(&table.schema, "");
+        if keys.is_empty() {
+            continue;
+        }
+        page += &format!("\n{}\n\n", table.title());
+        if table.adapter.is_none() {
+            let description = schema::description(&table.schema);
+            page += &format!("{description}\n\n");
+        }
+        page += "| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n";
+        for key in keys
+            .iter()
+            .filter(|key| key.schema.get("x-form-of").is_none())
+        {
+            let Key {
+                path,
+                schema,
+                is_required,
+            } = key;
+            let name = match schema["x-type"] == "secret" {
+                true => format!("`{path}_env`, `{path}_file`, `{path}`"),
+                false => format!("`{path}`"),
+            };
+            let default = match key.default() {
+                _ if *is_required => "required".to_owned(),
+                default => default
+                    .map(|value| format!("`{value}`"))
+                    .unwrap_or_default(),
+            };
+            let meaning = schema::description(schema).replace('|', "\\|");
+            page += &format!(
+                "| {name} | {} | {default} | {meaning} |\n",
+                value_type(schema)
+            );
+        }
+    }
+    page += "\n### Keys of earlier versions\n\nOld names still work. An obsolete key is ignored \
+             with warning W020.\n\n| Table | Old | Now |\n| --- | --- | --- |\n";
+    for legacy::Row {
+        table,
+        protocols,
+        key,
+        change,
+    } in legacy::rows()
+    {
+        let (old, now) = match change {
+            Change::Renamed(new) => (format!("`{key}`"), format!("`{new}`")),
+            Change::Value(old, new) => (format!("`{key}`: `{old}`"), format!("`{new}`")),
+            Change::Obsolete(reason) => (format!("`{key}`"), format!("Obsolete: {reason}.")),
+            Change::Mistake(_) => continue,
+        };
+        let table = match (*table, protocols.join(", ").as_str()) {
+            ("", _) => "top level".to_owned(),
+            (table, "") => format!("`{table}`"),
+            (table, protocols) => format!("`{table}` ({protocols})"),
+        };
+        page += &format!("| {table} | {old} | {now} |\n");
+    }
+    page
+}
+
+/// One key as the manual page shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyPage {
-    /// As `limits.max_sessions`.
+    /// The path, such as `limits.max_sessions`.
     pub path: String,
-    /// What it says, what may stand there, and what it is without.
+    /// The description, type and default as plain text.
     pub about: String,
 }
 
-/// Every key that this version knows, in the order of the reference page.
+/// Returns all keys in the order of the reference.
 #[must_use]
-pub fn keys() -> Vec<KeyPage> {
-    let mut out = Vec::new();
-    for key in ROOT {
-        pages(key, key.name, &mut out);
+pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyPage> {
+    let mut pages = Vec::new();
+    for table in tables(adapters) {
+        let protocol = table
+            .adapter
+            .map(|adapter| format!("{} {}: ", adapter.title, adapter.role.as_str()));
+        let protocol = protocol.unwrap_or_default();
+        for key in flatten(&table.schema, &format!("{}.", table.path)) {
+            let (meaning, value) = (schema::description(key.schema), value_type(key.schema));
+            let default = key
+                .default()
+                .map(|value| format!(" Default: {value}."))
+                .unwrap_or_default();
+            let about = format!("{protocol}{meaning} Value: {value}.{default}").replace('`', "");
+            pages.push(KeyPage {
+                path: key.path,
+                about,
+            });
+        }
     }
-    out
+    pages
 }
 
-fn pages(key: &Key, path: &str, out: &mut Vec<KeyPage>) {
-    if !matches!(key.state, State::Now) {
-        return;
+/// Returns a commented-out configuration file that shows every fixed default.
+#[must_use]
+pub fn default_file(adapters: &[AnyAdapter]) -> String {
+    let mut file =
+        "# Every key with a fixed default. To change one, copy its line without the `#`.\n"
+            .to_owned();
+    for table in tables(adapters) {
+        let line = |key: &Key<'_>| Some(format!("# {} = {}\n", key.path, key.default()?));
+        let lines: String = flatten(&table.schema, "").iter().filter_map(line).collect();
+        let protocol = table
+            .adapter
+            .as_ref()
+            .map(|adapter| format!(" # {} {}", adapter.title, adapter.role.as_str()));
+        if !lines.is_empty() {
+            file += &format!(
+                "\n# {}{}\n{lines}",
+                table.header(),
+                protocol.unwrap_or_default()
+            );
+        }
     }
-    let default = match key.default {
-        "" => String::new(),
-        default => format!(" Default: {default}."),
-    };
-    out.push(KeyPage {
-        path: path.to_owned(),
-        about: format!("{} Value: {}.{default}", key.doc, value(key.kind)).replace('`', ""),
+    file
+}
+
+/// A key that the configuration does not set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct DefaultKey {
+    /// The path of the key.
+    pub path: String,
+    /// Its default.
+    pub value: Value,
+}
+
+/// Returns the fixed defaults that apply to the tables of a configuration.
+#[must_use]
+pub fn defaults(loaded: &Loaded) -> Vec<DefaultKey> {
+    let mut defaults = Vec::new();
+    for table in tables(&loaded.input.adapters) {
+        let keys = flatten(&table.schema, "");
+        for section in sections_of(&table, loaded) {
+            for key in keys.iter().filter(|key| !section.has(&key.path)) {
+                // A nested table that is absent may switch a whole feature off.
+                let parent = key.path.rsplit_once('.').map(|(parent, _)| parent);
+                let applies = !table.repeated || parent.is_none_or(|parent| section.has(parent));
+                let path = section.key(&key.path).path().to_owned();
+                let value = key.default().filter(|_| applies).cloned();
+                defaults.extend(value.map(|value| DefaultKey { path, value }));
+            }
+        }
+    }
+    defaults
+}
+
+/// Returns the written tables that `table` describes.
+fn sections_of(table: &TableSchema, loaded: &Loaded) -> Vec<Section> {
+    if !table.repeated {
+        return vec![loaded.root.section(table.path)];
+    }
+    let own = loaded.tables.iter().filter(|(path, adapter, _)| {
+        *path == table.path && (table.adapter.is_none() || table.adapter == *adapter)
     });
-    if let Kind::Table(keys) | Kind::Tables(keys) = key.kind {
-        for inner in keys {
-            pages(inner, &format!("{path}.{}", inner.name), out);
-        }
-    }
-}
-
-/// Paths of every key that belongs to a later version, but those inside the tables of other protocols than MQTT, with a value of the right type and whether this version accepts
-/// it, because it does so anyway.
-#[must_use]
-pub fn later_keys() -> Vec<(String, String)> {
-    let mut out = Vec::new();
-    for key in ROOT {
-        later(key, key.name, &mut out);
-    }
-    out
-}
-
-/// Paths of the keys of `[limits]` and an MQTT `[[listen]]` that have bounds, with the lowest and the highest value that is let through.
-#[must_use]
-pub fn bounds() -> Vec<(String, String)> {
-    let mut out = Vec::new();
-    for key in ROOT
-        .iter()
-        .filter(|it| matches!(it.name, "limits" | "listen"))
-    {
-        bound(key, key.name, &mut out);
-    }
-    out
-}
-
-fn bound(key: &Key, path: &str, out: &mut Vec<(String, String)>) {
-    let mut both = |low: String, high: String| {
-        out.extend([low, high].map(|value| (path.to_owned(), value)));
-    };
-    match (key.state, key.kind) {
-        (State::Now, Kind::Int(min, max)) => both(min.to_string(), max.to_string()),
-        (State::Now, Kind::Size(min, max)) => {
-            both(format!("\"{min}B\""), format!("\"{max}B\""));
-        }
-        (State::Now, Kind::Duration(min, max)) => {
-            both(format!("\"{min}ms\""), format!("\"{max}ms\""));
-        }
-        (State::Now, Kind::Table(keys) | Kind::Tables(keys)) => {
-            for inner in keys {
-                if inner.only.is_empty() || inner.only.contains(&"mqtt") {
-                    bound(inner, &format!("{path}.{}", inner.name), out);
-                }
-            }
-        }
-        _ => {}
-    }
-}
-
-fn later(key: &Key, path: &str, out: &mut Vec<(String, String)>) {
-    let sample = match key.state {
-        State::Later(["true", ..]) => "false".to_owned(),
-        _ => sample(key.kind),
-    };
-    match (key.state, key.kind) {
-        (State::Later(_), _) => out.push((path.to_owned(), sample)),
-        (State::Obsolete(_) | State::Gone(_), _) => {}
-        (State::Now, Kind::Table(keys) | Kind::Tables(keys)) => {
-            // A table that only another protocol has is refused as a whole where MQTT is spoken.
-            let is_elsewhere = |it: &Key| {
-                matches!(it.kind, Kind::Table(_))
-                    && !it.only.is_empty()
-                    && !it.only.contains(&"mqtt")
-            };
-            for inner in keys.iter().filter(|it| !is_elsewhere(it)) {
-                later(inner, &format!("{path}.{}", inner.name), out);
-            }
-        }
-        (State::Now, Kind::Choice(words)) => {
-            for word in words.iter().filter(|it| it.later) {
-                out.push((path.to_owned(), format!("\"{}\"", word.word)));
-            }
-        }
-        (State::Now, Kind::Choices(words)) => {
-            for word in words.iter().filter(|it| it.later) {
-                out.push((path.to_owned(), format!("[\"{}\"]", word.word)));
-            }
-        }
-        (State::Now, _) => {}
-    }
-}
-
-/// A value that asks for something this version doesn't do.
-fn sample(kind: Kind) -> String {
-    match kind {
-        Kind::Str | Kind::Any => "\"something\"".to_owned(),
-        Kind::StrList | Kind::Choices(_) => "[\"something\"]".to_owned(),
-        Kind::Addresses => "[\"::1\"]".to_owned(),
-        Kind::Bool => "true".to_owned(),
-        Kind::Int(_, max) => max.min(2).to_string(),
-        Kind::Float(_, max) => format!("{max:?}"),
-        Kind::Duration(..) | Kind::Expiry(_) => "\"1h\"".to_owned(),
-        Kind::Size(..) => "\"1MiB\"".to_owned(),
-        Kind::Choice(words) => format!("\"{}\"", words.last().map_or("x", |it| it.word)),
-        Kind::Table(keys) => {
-            let inner: Vec<String> = keys
-                .iter()
-                .take(1)
-                .map(|key| format!("{} = {}", key.name, sample(key.kind)))
-                .collect();
-            format!("{{ {} }}", inner.join(", "))
-        }
-        Kind::Tables(_) => "[{ name = \"something\" }]".to_owned(),
-    }
-}
-
-fn section(key: &Key, path: &str, out: &mut String) {
-    let (keys, title) = match key.kind {
-        _ if !matches!(key.state, State::Now) => return,
-        Kind::Table(keys) => (keys, format!("[{path}]")),
-        Kind::Tables(keys) => (keys, format!("[[{path}]]")),
-        _ => return,
-    };
-    // Writing to a string cannot fail.
-    let _: std::fmt::Result = writeln!(out, "\n### `{title}`\n\n{}\n", key.doc);
-    out.push_str("| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n");
-    let (mut later, mut obsolete) = (Vec::new(), Vec::new());
-    for inner in keys {
-        match inner.state {
-            State::Now => {
-                let only = match inner.only {
-                    [] => String::new(),
-                    protocols => format!(" ({})", protocols.join(", ")),
-                };
-                let (kind, default, doc) = (value(inner.kind), inner.default, inner.doc);
-                let _: std::fmt::Result = writeln!(
-                    out,
-                    "| `{}`{only} | {kind} | {default} | {doc} |",
-                    inner.name
-                );
-                if let Kind::Choice(words) | Kind::Choices(words) = inner.kind {
-                    for word in words.iter().filter(|it| it.later) {
-                        later.push(format!("`{} = \"{}\"`", inner.name, word.word));
-                    }
-                }
-            }
-            State::Later([]) => later.push(format!("`{}`", inner.name)),
-            State::Later([same, ..]) => {
-                later.push(format!("`{}` (other than `{same}`)", inner.name))
-            }
-            State::Obsolete(_) => obsolete.push(format!("`{}`", inner.name)),
-            State::Gone(_) => {}
-        }
-    }
-    if !obsolete.is_empty() {
-        let keys = obsolete.join(", ");
-        let _: std::fmt::Result = writeln!(out, "\nObsolete, ignored with a warning: {keys}.");
-    }
-    if !later.is_empty() {
-        let _: std::fmt::Result = writeln!(
-            out,
-            "\nNot available in this version: {}.",
-            later.join(", ")
-        );
-    }
-    for inner in keys {
-        section(inner, &format!("{path}.{}", inner.name), out);
-    }
-}
-
-fn value(kind: Kind) -> String {
-    match kind {
-        Kind::Str | Kind::Any => "string".to_owned(),
-        Kind::StrList => "strings".to_owned(),
-        Kind::Addresses => "IP addresses, or `false`".to_owned(),
-        Kind::Bool => "boolean".to_owned(),
-        Kind::Int(min, max) => format!("{min} to {max}"),
-        Kind::Float(min, max) => format!("{min} to {max}"),
-        Kind::Duration(min, max) => {
-            let show = |ms| show_duration(std::time::Duration::from_millis(ms));
-            format!("time, {} to {}", show(min), show(max))
-        }
-        Kind::Expiry(max) => {
-            let max = show_duration(std::time::Duration::from_millis(max));
-            format!("time up to {max}, or `\"never\"`")
-        }
-        Kind::Size(min, max) => format!("size, {} to {}", show_size(min), show_size(max)),
-        Kind::Choice(words) | Kind::Choices(words) => {
-            let words: Vec<String> = words
-                .iter()
-                .filter(|it| !it.later)
-                .map(|it| format!("`\"{}\"`", it.word))
-                .collect();
-            words.join(", ")
-        }
-        Kind::Table(_) => "table".to_owned(),
-        Kind::Tables(_) => "tables".to_owned(),
-    }
+    own.map(|(_, _, section)| section.clone()).collect()
 }

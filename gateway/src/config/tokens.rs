@@ -1,22 +1,26 @@
-//! What stands in the token file of the admin pages: who may what. `[gateway.md 4]`
+//! The token file of the admin API.
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weida_bridge::config::Secret;
 
-use super::valid;
-
-/// What somebody may do; each may what stands before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A set of permissions. Each role includes the ones before it.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Look.
+    /// May read the status.
     View,
-    /// Pause, test, disconnect.
+    /// May pause and test routes, and disconnect clients.
     Operate,
-    /// Reload, drain, read the audit log.
+    /// May reload, drain and read the audit log.
     Admin,
 }
 
 impl Role {
-    /// The word in a token file.
+    /// Returns the role's name in a token file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -27,48 +31,65 @@ impl Role {
     }
 }
 
-/// A token's role and SHA-256.
+/// The role and SHA-256 digest of a token.
 pub type TokenLine = (Role, [u8; 32]);
 
-/// Reads a token file: lines of `ROLE:SHA-256`, or one token, or `sha256:` and the digest of one; the last two may do everything.
-/// Empty lines and those that begin with `#` say nothing between lines of roles.
+/// Parses a token file.
+///
+/// The file is either one admin token, or `sha256:` and the digest of one, or lines of
+/// `ROLE:SHA-256` among empty lines and `#` comments.
 ///
 /// # Errors
-/// The number of the first line that is none, unless the file is one line that can be a token.
-pub fn tokens(secret: &valid::Secret) -> Result<Vec<TokenLine>, usize> {
-    if let Some(digest) = secret.digest() {
+///
+/// Returns the number of the first invalid line.
+pub fn tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
+    if let Some(digest) = token_digest(secret) {
         return Ok(vec![(Role::Admin, digest)]);
     }
-    let text = secret.reveal();
-    // No header carries a token of two lines.
-    if text.lines().count() < 2 && known(text).is_none() && !is_misspelt(text) {
+    let text = secret.expose();
+    // A digest after a misspelled role is an error, not a token.
+    if text.lines().count() < 2 && split_line(text).is_none() {
         return Ok(vec![(Role::Admin, Sha256::digest(text).into())]);
     }
-    let lines = text.lines().enumerate();
-    let lines = lines.filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
+    let parse = |line| {
+        let (name, digest) = split_line(line)?;
+        let mut roles = [Role::View, Role::Operate, Role::Admin].into_iter();
+        Some((roles.find(|role| role.as_str() == name)?, digest))
+    };
+    let lines = text.lines().zip(1..);
+    let lines = lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
     let tokens: Vec<_> = lines
-        .map(|(at, line)| known(line).ok_or(at + 1))
-        .collect::<Result<_, _>>()?;
+        .map(|(line, number)| parse(line).ok_or(number))
+        .collect::<Result<_, usize>>()?;
     if tokens.is_empty() {
-        return Err(1);
+        Err(1)
+    } else {
+        Ok(tokens)
     }
-    Ok(tokens)
 }
 
-/// A digest behind a word that is no role.
-fn is_misspelt(line: &str) -> bool {
-    line.split_once(':').is_some_and(|(word, digest)| {
-        let is_word = word.bytes().all(|byte| byte.is_ascii_alphabetic());
-        let digest = valid::Secret::new(format!("sha256:{}", digest.trim_end()));
-        is_word && digest.digest().is_some()
-    })
+/// Returns the digest if the secret is `sha256:` and 64 hexadecimal digits.
+///
+/// Digits without that prefix are a token, since that is what random generators print.
+#[must_use]
+pub fn token_digest(secret: &Secret) -> Option<[u8; 32]> {
+    parse_digest(secret.expose().strip_prefix("sha256:")?)
 }
 
-fn known(line: &str) -> Option<TokenLine> {
-    let (role, digest) = line.trim_end().split_once(':')?;
-    let role = [Role::View, Role::Operate, Role::Admin]
-        .into_iter()
-        .find(|it| it.as_str() == role)?;
-    let digest = valid::Secret::new(format!("sha256:{digest}")).digest()?;
-    Some((role, digest))
+/// Splits `WORD:DIGEST`.
+fn split_line(line: &str) -> Option<(&str, [u8; 32])> {
+    let (word, digest) = line.trim_end().split_once(':')?;
+    let is_word = word.bytes().all(|byte| byte.is_ascii_alphabetic());
+    Some((word, parse_digest(digest).filter(|_| is_word)?))
+}
+
+fn parse_digest(hex: &str) -> Option<[u8; 32]> {
+    if hex.len() != 64 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    let mut digest = [0; 32];
+    for (index, byte) in digest.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&hex[2 * index..][..2], 16).ok()?;
+    }
+    Some(digest)
 }

@@ -41,7 +41,7 @@ impl<E: Engine> DiskStore<E> {
         let meter = Arc::clone(&rules.meter);
         // Before the first write there is something to show already.
         if let (Ok(held), Ok(free)) = (engine.stats(), engine.free_bytes()) {
-            rules.meter.holds(held, free);
+            rules.meter.record_usage(held, free);
         }
         // Not bounded by itself: the permits of `room` bound what is in it.
         let (inbox, requests) = channel();
@@ -131,7 +131,7 @@ impl<E: Engine> Store for DiskStore<E> {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.meter.asked(&batch);
+        self.meter.record_quarantined(&batch);
         Box::pin(async move {
             for write in batch.writes() {
                 let (Write::Put(key, _) | Write::Delete(key)) = write;

@@ -18,7 +18,7 @@ use weida_bridge::store::{KeyRange, StoreStats};
 
 use super::SyncMode;
 use super::engine::{Change, Engine, Rows, free_bytes};
-use crate::identity::make_folder;
+use crate::store::make_folder;
 
 const CACHE_BYTES: u64 = 16 << 20;
 

@@ -1,105 +1,84 @@
-//! What the store counts of itself, for `/metrics`.
+//! The store's metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use weida_bridge::StoreError;
-use weida_bridge::metrics::{self as names, Histogram, Metric, Sizes};
+use weida_bridge::metrics::{self, Counter, Gauge, Histogram, MetricsScope};
 use weida_bridge::store::{Batch, StoreStats, Write};
 
-use crate::state::{AdapterSample, Value};
+/// The values of the label `kind`.
+const ERROR_KINDS: [&str; 3] = ["full", "io", "corrupt"];
+/// The key prefix of quarantined rows.
+const QUARANTINE: &[u8] = b"X";
 
-/// Values of the label `kind`.
-const KINDS: [&str; 3] = ["full", "io", "corrupt"];
-/// Where `corrupt` stands among them.
-const CORRUPT: usize = 2;
-/// The table of rows that could not be read, whoever had written them. [reconciled 5]
-const ASIDE: &[u8] = b"X";
-
-/// Numbers of one store; all of them are 0 where nothing is kept.
-#[derive(Debug, Default)]
+/// The metrics of one store. They stay 0 with the `memory` engine.
+#[derive(Debug)]
 pub struct Meter {
-    writes: Histogram,
-    syncs: Histogram,
-    groups: Sizes,
-    entries: AtomicU64,
-    bytes: AtomicU64,
-    free_bytes: AtomicU64,
-    errors: [AtomicU64; KINDS.len()],
+    write_time: Histogram,
+    sync_time: Histogram,
+    batch_size: Histogram,
+    rows: Gauge,
+    bytes: Gauge,
+    free_bytes: Gauge,
+    errors: [Counter; ERROR_KINDS.len()],
 }
 
 impl Meter {
-    /// One commit: how long its writes took, how long it took to make them safe, and how many requests waited for that.
-    pub(super) fn committed(&self, writing: Duration, syncing: Duration, served: usize) {
-        self.writes.record(writing);
-        self.syncs.record(syncing);
-        self.groups.record(served as u64);
-    }
-
-    pub(super) fn holds(&self, held: StoreStats, free_bytes: u64) {
-        self.entries.store(held.entries, Ordering::Relaxed);
-        self.bytes.store(held.bytes, Ordering::Relaxed);
-        self.free_bytes.store(free_bytes, Ordering::Relaxed);
-    }
-
-    pub(super) fn failed(&self, error: &StoreError) {
-        let kind = KINDS.iter().position(|kind| *kind == error.kind());
-        if let Some(count) = kind.and_then(|at| self.errors.get(at)) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// The file, or a row of it, could not be read.
-    pub(super) fn damaged(&self) {
-        self.errors[CORRUPT].fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Only the owner of a row can tell that it is damaged; the store learns it when the row is put aside.
-    pub(super) fn asked(&self, batch: &Batch) {
-        for write in batch.writes() {
-            if matches!(write, Write::Put(key, _) if key.starts_with(ASIDE)) {
-                self.damaged();
-            }
-        }
-    }
-
-    /// How often damage was met since the start.
-    pub(crate) fn damages(&self) -> u64 {
-        self.errors[CORRUPT].load(Ordering::Relaxed)
-    }
-
-    /// Every series now.
+    /// Creates the `store_*` series in `scope`.
     #[must_use]
-    pub fn samples(&self) -> Vec<AdapterSample> {
-        let sample = |metric: Metric, value| AdapterSample {
-            name: metric.name.into(),
-            labels: Vec::new(),
-            value,
+    pub fn new(scope: &MetricsScope) -> Arc<Self> {
+        let errors = |kind| {
+            scope
+                .with_label("kind", kind)
+                .counter(&metrics::STORE_ERRORS)
         };
-        let errors = KINDS.iter().zip(&self.errors).map(|(kind, count)| {
-            let value = Value::Counter(count.load(Ordering::Relaxed));
-            AdapterSample {
-                labels: vec![("kind", (*kind).into())],
-                ..sample(names::STORE_ERRORS, value)
-            }
-        });
-        let mut samples = vec![
-            sample(names::STORE_WRITE, Value::from(&self.writes)),
-            sample(names::STORE_SYNC, Value::from(&self.syncs)),
-            sample(names::STORE_BATCH_MESSAGES, Value::from(&self.groups)),
-            sample(names::STORE_BYTES, gauge(&self.bytes)),
-            sample(names::STORE_MESSAGES, gauge(&self.entries)),
-            sample(names::STORE_FREE_DISK_BYTES, gauge(&self.free_bytes)),
-        ];
-        samples.extend(errors);
-        samples
+        Arc::new(Self {
+            write_time: scope.histogram(&metrics::STORE_WRITE),
+            sync_time: scope.histogram(&metrics::STORE_SYNC),
+            batch_size: scope.size_histogram(&metrics::STORE_BATCH_MESSAGES),
+            rows: scope.gauge(&metrics::STORE_MESSAGES),
+            bytes: scope.gauge(&metrics::STORE_BYTES),
+            free_bytes: scope.gauge(&metrics::STORE_FREE_DISK_BYTES),
+            errors: ERROR_KINDS.map(errors),
+        })
     }
-}
 
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "gauges are read by people and alerts"
-)]
-fn gauge(value: &AtomicU64) -> Value {
-    Value::Gauge(value.load(Ordering::Relaxed) as f64)
+    /// Records a commit that served `requests` requests.
+    #[expect(clippy::cast_precision_loss, reason = "a batch is small")]
+    pub(super) fn record_commit(&self, write: Duration, sync: Duration, requests: usize) {
+        self.write_time.observe(write.as_secs_f64());
+        self.sync_time.observe(sync.as_secs_f64());
+        self.batch_size.observe(requests as f64);
+    }
+
+    pub(super) fn record_usage(&self, usage: StoreStats, free_bytes: u64) {
+        let signed = |value| i64::try_from(value).unwrap_or(i64::MAX);
+        self.rows.set(signed(usage.entries));
+        self.bytes.set(signed(usage.bytes));
+        self.free_bytes.set(signed(free_bytes));
+    }
+
+    pub(super) fn record_error(&self, error: &StoreError) {
+        self.errors(error.kind()).map(Counter::inc);
+    }
+
+    /// Records that the file, or one of its rows, could not be read.
+    pub(super) fn record_damage(&self) {
+        self.errors("corrupt").map(Counter::inc);
+    }
+
+    /// Counts the rows that `batch` quarantines. Only a row's owner can tell that it is damaged.
+    pub(super) fn record_quarantined(&self, batch: &Batch) {
+        for write in batch.writes() {
+            if matches!(write, Write::Put(key, _) if key.starts_with(QUARANTINE)) {
+                self.record_damage();
+            }
+        }
+    }
+
+    pub(super) fn errors(&self, kind: &str) -> Option<&Counter> {
+        let index = ERROR_KINDS.iter().position(|known| *known == kind)?;
+        Some(&self.errors[index])
+    }
 }

@@ -15,12 +15,14 @@
 //!
 //! The engine `memory` is [`weida_bridge::MemoryStore`].
 
-use std::path::PathBuf;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{MemoryStore, Store, StoreError};
 
-pub use crate::config::valid::{Engine, StoreSettings as Settings, SyncMode};
+pub use crate::config::{Engine, StoreSettings as Settings, SyncMode};
 pub use meter::Meter;
 
 mod disk;
@@ -32,6 +34,12 @@ mod redb;
 #[cfg(test)]
 mod tests;
 mod writer;
+
+/// Creates a folder and its parents, accessible only to the owner.
+pub(crate) fn make_folder(folder: &Path) -> std::io::Result<()> {
+    let mut builder = std::fs::DirBuilder::new();
+    builder.recursive(true).mode(0o700).create(folder)
+}
 
 /// This store cannot be used.
 pub(crate) fn failed(settings: &Settings, source: StoreError) -> OpenError {
@@ -57,7 +65,7 @@ pub struct OpenError {
 /// # Errors
 /// [`OpenError`] when the path cannot be used or another release wrote the store.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
-    open_metered(settings, Arc::default())
+    open_metered(settings, Meter::new(&MetricsScope::default()))
 }
 
 /// As [`open`], counted by `meter`.
@@ -76,7 +84,7 @@ pub fn open_metered(settings: &Settings, meter: Arc<Meter>) -> Result<Arc<dyn St
             let media = redb::FileMedia::new(settings.path.clone());
             let engine = redb::Redb::open(media, settings.sync).map_err(failed)?;
             if engine.is_repaired {
-                rules.meter.damaged();
+                rules.meter.record_damage();
             }
             Arc::new(disk::DiskStore::start(engine, rules).map_err(failed)?)
         }

@@ -15,8 +15,9 @@ use weida_bridge::store::{Batch, StoreStats, Write};
 
 use super::engine::{Engine, Rows};
 use super::{Meter, Settings, SyncMode};
+use weida_bridge::metrics::MetricsScope;
 
-/// Operations after which a group closes though more wait (`mqtt.md` 12.2).
+/// The most operations in one commit.
 const GROUP_OPERATIONS: usize = 1024;
 
 /// Bounds and habits of the writer.
@@ -39,7 +40,7 @@ impl Rules {
             group_max_delay: settings.group_max_delay,
             max_bytes: settings.max_bytes,
             min_free_disk: settings.min_free_disk,
-            meter: Arc::default(),
+            meter: Meter::new(&MetricsScope::default()),
         }
     }
 }
@@ -97,9 +98,9 @@ pub(super) fn run<E: Engine>(engine: &Arc<E>, rules: &Rules, inbox: &Receiver<Re
         match &results {
             Ok(results) => {
                 let refused = results.iter().filter_map(|result| result.as_ref().err());
-                refused.for_each(|error| rules.meter.failed(error));
+                refused.for_each(|error| rules.meter.record_error(error));
             }
-            Err(error) => rules.meter.failed(error),
+            Err(error) => rules.meter.record_error(error),
         }
         match results {
             Ok(results) => {
@@ -194,8 +195,8 @@ fn commit<E: Engine>(
     })?;
     if let Some(written) = written {
         let meter = &rules.meter;
-        meter.committed(written - begun, written.elapsed(), group.len());
-        meter.holds(room.held, free);
+        meter.record_commit(written - begun, written.elapsed(), group.len());
+        meter.record_usage(room.held, free);
     }
     Ok(results)
 }

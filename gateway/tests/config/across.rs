@@ -1,7 +1,7 @@
-//! Routes between two foreign ends: which pairs there are, and what they may promise. `[gateway.md 1] [reconciled 4, R6, R7]`
+//! Routes without a weida end: which pairs are valid, and what they guarantee.
 
+use weida_bridge::engine::Overflow;
 use weida_bridge::{AckOn, DeliveryClass};
-use weida_gateway::config::valid::Overflow;
 
 use super::{codes, load_with};
 
@@ -52,9 +52,8 @@ fn end(name: &str, is_source: bool) -> String {
     }
 }
 
-/// Whoever brings goes with whoever takes, whoever asks with whoever answers; MQTT does either.
 #[test]
-fn gateway_1_every_pair_of_foreign_ends_is_a_route_or_refused() {
+fn every_pair_of_ends_is_a_route_or_an_error() {
     let all = ["clients", "mosquitto"].into_iter().chain(SOCKETS);
     let (mut legal, mut asking) = (0, 0);
     for from in all.clone() {
@@ -78,7 +77,7 @@ fn gateway_1_every_pair_of_foreign_ends_is_a_route_or_refused() {
                 loaded.is_ok(),
                 brings && takes && fits,
                 "{from} to {to}: {:?}",
-                loaded.map(drop).map_err(|it| it.to_text(false))
+                loaded.map(drop).map_err(|report| report.to_text(false))
             );
             if let Ok((config, _)) = load_with(&text, &[]) {
                 let route = &config.routes[0];
@@ -90,9 +89,8 @@ fn gateway_1_every_pair_of_foreign_ends_is_a_route_or_refused() {
     assert_eq!((legal, asking), (25, 5));
 }
 
-/// At-least-once holds where the source waits and the destination answers, and nowhere else.
 #[test]
-fn reconciled_4_a_promise_needs_both_ends() {
+fn at_least_once_needs_both_ends() {
     for (from, to, kept) in [
         ("mosquitto", "clients", true),
         ("clients", "mosquitto", true),
@@ -127,9 +125,8 @@ fn reconciled_4_a_promise_needs_both_ends() {
     assert_eq!(codes(load_with(&above, &[])), ["E037"]);
 }
 
-/// A subscriber reads for all of its routes, so none of them may make it wait. `[reconciled R7]`
 #[test]
-fn r7_a_zeromq_subscriber_names_what_it_drops() {
+fn route_from_a_sub_socket_drops_instead_of_blocking() {
     let route = |rest: &str| {
         let ends = (end("sub", true), end("mosquitto", false));
         with(&format!(
@@ -149,7 +146,7 @@ fn r7_a_zeromq_subscriber_names_what_it_drops() {
 
 /// In a two-way bridge, loop marks come back from brokers of both MQTT versions.
 #[test]
-fn gateway_8_2_circles_past_weida_are_found() {
+fn two_way_mqtt_bridge_is_not_a_cycle() {
     let both = |broker: &str, names: &str| {
         let route = format!(
             r##"from = {{ broker = "{broker}", filter = "x/#" }}
@@ -166,19 +163,17 @@ to = {{ broker = "{broker}" }}"##
     assert_eq!(both("old", "y"), [""; 0]);
 }
 
-/// A mistyped key is one mistake: neither is the right one missing, nor the listener that cannot be built without it.
 #[test]
-fn gateway_2_1_one_typo_is_one_error() {
+fn one_typo_is_one_error() {
     let text = super::BASE.replacen("bind = ", "bnd = ", 1);
     let (text, _grant_at_that_listener) = text.rsplit_once("[[grant]]").unwrap();
     let report = load_with(text, &[]).expect_err("it has no address");
-    assert_eq!(report.counts().0, 1, "{}", report.to_text(false));
-    assert_eq!(report.findings()[0].help, "did you mean `bind`?");
+    assert_eq!(report.error_count(), 1, "{}", report.to_text(false));
+    assert_eq!(report.entries()[0].help, "did you mean `bind`?");
 }
 
-/// A gateway between two brokers dials both; without either there is nothing to do.
 #[test]
-fn gateway_1_nobody_has_to_listen_between_two_brokers() {
+fn bridge_between_two_brokers_needs_no_listener() {
     let broker = |name: &str| {
         format!("[[broker]]\nname = \"{name}\"\nprotocol = \"mqtt\"\nurl = \"mqtt://localhost\"\n")
     };
@@ -186,6 +181,6 @@ fn gateway_1_nobody_has_to_listen_between_two_brokers() {
     let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\nto = { broker = \"far\", topic = \"b/{rest}\" }\n";
     let text = format!("{gateway}{}{}{route}", broker("near"), broker("far"));
     let config = load_with(&text, &[]).expect("it is good").0;
-    assert!(config.listen.is_empty());
+    assert!(config.listeners().next().is_none());
     assert_eq!(codes(load_with(gateway, &[])), ["E009"]);
 }

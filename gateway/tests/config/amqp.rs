@@ -1,16 +1,17 @@
-//! AMQP brokers and listeners, and the routes that use them. `[amqp 12, 15, 18] [reconciled 6]`
+//! AMQP brokers and listeners, and the routes that use them.
 
 use std::time::Duration;
 
-use weida_amqp::amqp10::client::Mechanism as NodeMechanism;
-use weida_amqp::amqp091::{Mechanism, QueueKind, ReplyVia, Topology};
-use weida_bridge::{AckOn, DeliveryClass};
+use weida_amqp::amqp10::Amqp10Listener;
+use weida_amqp::amqp10::client::Amqp10Broker;
+use weida_amqp::amqp091::{Amqp091Broker, QueueKind, QueueSource, Topology};
+use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
+use weida_bridge::{AckOn, Adapter, DeliveryClass};
 use weida_gateway::config::Config;
-use weida_gateway::config::valid::{End, ForeignEnd, NodeReply};
 
-use super::{codes, load_with};
+use super::{codes, diagnostics, load_with, valid};
 
-/// The tables of the complete example that concern AMQP, without the files that they name.
+/// Every kind of AMQP route end, written with the key names of version 0.2.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
@@ -66,7 +67,7 @@ to = { weida = "weida://hub:7443/orders", pattern = "push" }
 [[route]]
 name = "own-queue"
 from = { broker = "rabbit", queue = "eu", declare = { type = "quorum", dead_letter_exchange = "dlx", arguments = { x-max-length = 1000 } }, bind = { exchange = "events", key = "eu.*.#" } }
-to = { weida = "/events/{1}", pattern = "publish" }
+to = { weida = "/events", pattern = "publish" }
 delivery = "at-most-once"
 
 [[route]]
@@ -112,86 +113,58 @@ publish = ["/shipments", "/price", "/downloads", "/receipts", "/bus-price"]
 subscribe = ["*"]
 "##;
 
-fn end<'a>(config: &'a Config, name: &str) -> (&'a End, &'a End) {
-    let mut routes = config.routes.iter();
-    let route = routes.find(|it| it.route.id.as_str() == name);
-    let route = route.expect("a route of this name");
-    (&route.from, &route.to)
+fn component<A: Adapter>(config: &Config) -> &ComponentSpec<A> {
+    let mut specs = config.components.iter();
+    specs
+        .find_map(|spec| spec.downcast())
+        .expect("a component of this adapter")
+}
+
+fn end<'a, T>(ends: &'a [RouteEndSpec<T>], route: &str) -> &'a RouteEndSpec<T> {
+    let found = ends.iter().find(|end| end.spec.route.id.as_str() == route);
+    found.expect("a route of this name")
 }
 
 #[test]
 fn amqp_18_the_complete_example_is_good() {
-    // A path is never a template; everything else is as it should be.
-    assert_eq!(codes(load_with(EXAMPLE, &[])), ["E036"]);
-    let text = EXAMPLE.replace("/events/{1}", "/events");
-    let (config, report) =
-        load_with(&text, &[]).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
-
-    let rabbit = config.brokers[0].amqp091().unwrap();
-    assert_eq!(rabbit.client.addrs.len(), 2);
-    assert_eq!(&*rabbit.client.addrs[1].vhost, "orders");
-    assert_eq!(rabbit.client.mechanism, Mechanism::Plain);
-    assert_eq!(&*rabbit.client.connection_name, "gw-7");
-    assert!(rabbit.set_user_id && !rabbit.allow_cc);
-    let (_, listen) = config.amqp_listeners().next().unwrap();
-    assert_eq!(&*listen.container_id, "gw-7");
-    assert!(listen.strict_terminus && !listen.require_filters);
-    assert!((16..=1024).contains(&listen.max_sessions));
-
-    let (End::Foreign(ForeignEnd::Queue(orders)), _) = end(&config, "orders-in") else {
-        panic!("no queue");
-    };
-    assert_eq!((&*orders.queue, orders.prefetch), ("orders", 64));
-    assert_eq!(*orders.topology, Topology::Passive);
-    let (End::Foreign(ForeignEnd::Queue(own)), _) = end(&config, "own-queue") else {
-        panic!("no queue");
-    };
-    let Topology::Declare(declared) = &*own.topology else {
-        panic!("{:?}", own.topology);
+    let config = valid(load_with(EXAMPLE, &[]));
+    let rabbit = component::<Amqp091Broker>(&config);
+    assert_eq!(
+        rabbit.instance().options.amqp.connection_name.as_deref(),
+        Some("gw-7")
+    );
+    let own = end(&rabbit.sources, "own-queue");
+    let source = QueueSource::from_config(own.spec.source_route(), &own.config);
+    let Topology::Declare(declared) = source.topology else {
+        panic!("{:?}", source.topology);
     };
     assert_eq!(declared.queues[0].kind, QueueKind::Quorum);
     assert_eq!(declared.queues[0].arguments.len(), 1);
     assert_eq!(&*declared.bindings[0].routing_key, "eu.*.#");
-    assert_eq!(own.filter.as_deref(), Some("eu.*.#"));
-
-    let bus = config.brokers[1].amqp10().unwrap();
-    assert_eq!(&*bus.container_id, "gw-7");
-    assert_eq!(bus.mechanism, NodeMechanism::Anonymous);
-    assert_eq!(bus.idle_timeout, Duration::from_secs(60));
-    let (End::Foreign(ForeignEnd::Node(invoices)), _) = end(&config, "bus-in") else {
-        panic!("no node");
-    };
-    assert_eq!(&*invoices.address, "/queues/invoices");
-    assert!(invoices.settles_second && invoices.credit == 64);
-    let (_, End::Foreign(ForeignEnd::Node(price))) = end(&config, "bus-price") else {
-        panic!("no node");
-    };
-    assert_eq!(price.reply, NodeReply::Dynamic);
-
-    let (_, End::Foreign(ForeignEnd::Exchange(out))) = end(&config, "shipments-out") else {
-        panic!("no exchange");
-    };
-    assert!(out.stores && out.mandatory && out.persistent);
-    let (_, End::Foreign(ForeignEnd::Exchange(price))) = end(&config, "price") else {
-        panic!("no exchange");
-    };
-    assert_eq!(price.reply, ReplyVia::Exclusive);
-    let (End::Foreign(ForeignEnd::Address(uploads)), _) = end(&config, "amqp-in") else {
-        panic!("no address");
-    };
-    assert!(uploads.text_body && uploads.credit == 10);
-    // The queue is one of ours, so that a confirmation of its broker is worth more.
-    let across = config.routes.last().unwrap();
+    assert_eq!(own.spec.route.filters, ["eu.*.#"]);
+    assert_eq!(
+        end(&rabbit.sinks, "shipments-out")
+            .spec
+            .route
+            .topic
+            .as_str(),
+        "out.{topic}"
+    );
+    // The route declares this queue, so it knows that the queue is durable.
+    let across = &end(&rabbit.sinks, "across").spec;
     assert_eq!(across.route.ack_on, AckOn::Stored);
-    // Each try may take as long as a broker needs to sync its disk.
-    assert_eq!(across.attempt_timeout, Duration::from_secs(30));
+    assert_eq!(across.sink.attempt_timeout, Duration::from_secs(30));
+
+    let listener = component::<Amqp10Listener>(&config).instance();
+    assert_eq!(listener.options.amqp.container_id.as_deref(), Some("gw-7"));
+    assert!(listener.options.amqp.reveal_auth_errors);
+    assert!((16..=1024).contains(&listener.common.max_sessions.unwrap().get()));
+    let bus = component::<Amqp10Broker>(&config);
+    assert_eq!(end(&bus.sources, "bus-in").config.credit.get(), 64);
 }
 
-/// Each row of the table, with the code that refuses it. `[amqp 15]`
 #[test]
 fn amqp_15_what_cannot_be_kept_is_refused() {
-    let good = EXAMPLE.replace("/events/{1}", "/events");
     for (written, instead, code) in [
         ("prefetch = 64", "prefetch = 0", "E007"),
         // The queue may have no dead letter exchange.
@@ -204,17 +177,13 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
         (", sink_durability = \"stored\"", "", "E037"),
         ("ack_on = \"accepted\"", "ack_on = \"stored\"", "E037"),
         ("queue = \"orders\", ", "", "E009"),
-        ("queue = \"orders\"", "queue = \"orders\", qos = 1", "E031"),
-        (
-            "routing_key = \"out.{topic}\"",
-            "topic = \"out.{topic}\"",
-            "E031",
-        ),
+        ("queue = \"orders\"", "queue = \"orders\", qos = 1", "E003"),
+        ("routing_key = \"out.{topic}\"", "queue = \"out\"", "E031"),
         ("address = \"/downloads\"", "address = \"/d*\"", "E035"),
         (
             "reply = \"exclusive\"",
             "reply = \"response-topic\"",
-            "E031",
+            "E008",
         ),
         ("type = \"quorum\"", "type = \"fanout\"", "E008"),
         ("key = \"eu.*.#\"", "key = 7", "E005"),
@@ -237,16 +206,24 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
             "durable_terminus = \"store\"",
             "E055",
         ),
-        // Toward a 1.0 broker.
-        ("idle_timeout = \"1m\"", "heartbeat = \"5s\"", "E045"),
-        ("heartbeat = \"5s\"", "idle_timeout = \"5s\"", "E045"),
+        ("address = \"archive\"", "address = \"uploads\"", "E034"),
+        ("prefetch = 64", "stream_offset = \"oldest\"", "E008"),
+        ("prefetch = 64", "topic = \"a.#\"", "E009"),
+        (
+            "delivery = \"at-most-once\"\ntimeout",
+            "idempotent = true\ntimeout",
+            "E038",
+        ),
+        // At a 1.0 broker.
+        ("idle_timeout = \"1m\"", "heartbeat = \"5s\"", "E003"),
+        ("heartbeat = \"5s\"", "idle_timeout = \"5s\"", "E003"),
         ("idle_timeout = \"1m\"", "mechanism = \"AMQPLAIN\"", "E008"),
         ("idle_timeout = \"1m\"", "mechanism = \"PLAIN\"", "E009"),
         ("address = \"/queues/invoices\", ", "", "E009"),
         (
             "address = \"/queues/invoices\"",
             "address = \"/queues/invoices\", prefetch = 5",
-            "E031",
+            "E003",
         ),
         (
             "/exchanges/receipts/{subject}",
@@ -256,21 +233,20 @@ fn amqp_15_what_cannot_be_kept_is_refused() {
         ("/queues/invoices", "/queues/{subject}", "E036"),
         // What is sent settled has no outcome.
         ("settled = false", "settled = true", "E037"),
-        ("reply = \"dynamic\"", "reply = \"direct\"", "E031"),
+        ("reply = \"dynamic\"", "reply = \"direct\"", "E008"),
         (
             "topology = \"declare\"",
             "topology = \"passive\", declare = { type = \"classic\" }",
             "E041",
         ),
     ] {
-        assert!(good.contains(written), "{written}");
-        let text = good.replacen(written, instead, 1);
+        assert!(EXAMPLE.contains(written), "{written}");
+        let text = EXAMPLE.replacen(written, instead, 1);
         let found = codes(load_with(&text, &[]));
         assert!(found.contains(&code), "{instead}: {found:?}");
     }
 }
 
-/// A listener may take more than an MQTT packet holds, unless it is one for MQTT.
 #[test]
 fn amqp_10_a_listener_takes_up_to_a_gibibyte() {
     for (protocol, is_refused) in [("amqp10", false), ("mqtt", true)] {
@@ -282,18 +258,16 @@ fn amqp_10_a_listener_takes_up_to_a_gibibyte() {
     }
 }
 
-/// The example with one more route, whose keys these are.
+/// Returns the codes for the example with one more route.
 fn codes_with(route: &str) -> Vec<&'static str> {
-    let good = EXAMPLE.replace("/events/{1}", "/events");
     codes(load_with(
-        &format!("{good}[[route]]\nname = 'more'\n{route}"),
+        &format!("{EXAMPLE}[[route]]\nname = 'more'\n{route}"),
         &[],
     ))
 }
 
 #[test]
 fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
-    let good = EXAMPLE.replace("/events/{1}", "/events");
     let nats = "[[broker]]\nname = 'nats'\nprotocol = 'nats'\nurl = 'nats://127.0.0.1'";
     let (keeps, forgets) = (DeliveryClass::AtLeastOnce, DeliveryClass::AtMostOnce);
     for (from, more, expected) in [
@@ -311,19 +285,18 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
         ),
     ] {
         let ends = format!("from = {{ {from} }}\nto = {{ broker = 'nats', subject = 'a' }}");
-        let text = format!("{good}{nats}\n[[route]]\nname = 'more'\n{ends}\n{more}");
+        let text = format!("{EXAMPLE}{nats}\n[[route]]\nname = 'more'\n{ends}\n{more}");
         let (config, _) = load_with(&text, &[]).unwrap();
-        let mut routes = config.routes.iter();
-        let route = routes
-            .find(|route| route.route.id.as_str() == "more")
-            .unwrap();
+        let route = match from.contains("rabbit") {
+            true => &end(&component::<Amqp091Broker>(&config).sources, "more").spec,
+            false => &end(&component::<Amqp10Broker>(&config).sources, "more").spec,
+        };
         assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
         assert_eq!(route.source_route().delivery, expected, "{from} {more}");
-        assert_eq!(weida_gateway::amqp::refused(&config), [""; 0]);
     }
 }
 
-/// Where the configuration itself says that the exchange feeds the queue; the mark of the gateway ends all other circles.
+/// Only cycles that the configuration shows are errors. Loop marks end the others at run time.
 #[test]
 fn amqp_15_loops_through_a_broker_are_refused() {
     let bound = "queue = 'q', bind = { exchange = 'x', key = ['a.#', 'b'] }";
@@ -340,6 +313,7 @@ fn amqp_15_loops_through_a_broker_are_refused() {
             "exchange = '', routing_key = 'other'",
             false,
         ),
+        ("rabbit", "queue = 'q'", "queue = 'q'", true),
         ("rabbit", "queue = 'q'", "exchange = 'x'", false),
         (
             "rabbit",
@@ -377,10 +351,8 @@ fn amqp_15_loops_through_a_broker_are_refused() {
     assert_eq!(codes_with(there_and_back), ["E039"]);
 }
 
-/// Each is refused, and the finding names the key. What has no key can't be asked for.
 #[test]
 fn amqp_15_keys_are_named_with_their_reasons() {
-    let good = EXAMPLE.replace("/events/{1}", "/events");
     for (written, instead, key) in [
         (
             "\"publish\" }\ndelivery = \"at-most-once\"",
@@ -417,11 +389,148 @@ fn amqp_15_keys_are_named_with_their_reasons() {
             "durable_terminus",
         ),
     ] {
-        assert!(good.contains(written), "{written}");
-        let Err(report) = load_with(&good.replacen(written, instead, 1), &[]) else {
+        assert!(EXAMPLE.contains(written), "{written}");
+        let Err(report) = load_with(&EXAMPLE.replacen(written, instead, 1), &[]) else {
             panic!("not refused: {instead}");
         };
         let said = report.to_text(false);
         assert!(said.contains(key), "{said}");
     }
+}
+
+const BROKERS: &str = "
+[[broker]]
+name = 'plant'
+url = 'mqtt://localhost'
+[[broker]]
+name = 'bus'
+protocol = 'amqp10'
+url = 'amqp://localhost'
+[[broker]]
+name = 'rabbit'
+url = 'amqp://localhost'
+";
+const FROM_MQTT: &str = "broker = 'plant', topic = 'plant/#'";
+
+fn route(name: &str, from: &str, to: &str) -> String {
+    format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
+}
+
+fn bridge(from: &str, to: &str) -> String {
+    format!("{BROKERS}{}", route("readings", from, to))
+}
+
+#[test]
+fn queue_alone_is_a_lossless_destination() {
+    let config = valid(load_with(
+        &bridge(FROM_MQTT, "broker = 'rabbit', queue = 'q'"),
+        &[],
+    ));
+    let route = &component::<Amqp091Broker>(&config).sinks[0].spec.route;
+    assert_eq!(
+        (route.delivery, route.topic.as_str()),
+        (DeliveryClass::AtLeastOnce, "q")
+    );
+
+    let config = valid(load_with(
+        &bridge(FROM_MQTT, "broker = 'bus', queue = 'a b'"),
+        &[],
+    ));
+    let sink = &component::<Amqp10Broker>(&config).sinks[0].config;
+    assert_eq!(sink.address.as_deref(), Some("/queues/a%20b"));
+}
+
+#[test]
+fn subscription_to_an_exchange_gets_a_queue_named_after_the_route() {
+    let from = "broker = 'rabbit', exchange = 'amq.topic', topic = ['a.#', 'b.*']";
+    let config = valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
+    let source = &component::<Amqp091Broker>(&config).sources[0];
+    assert_eq!(source.config.queue.as_deref(), Some("weida-ID.readings"));
+    assert_eq!(source.spec.route.filters, ["a.#", "b.*"]);
+}
+
+#[test]
+fn destination_keys_that_contradict_each_other_are_errors() {
+    for (to, code) in [
+        ("broker = 'rabbit'", "E009"),
+        ("broker = 'rabbit', queue = 'q', topic = 'a'", "E045"),
+        ("broker = 'rabbit', queue = 'q.{topic}'", "E036"),
+        (
+            "broker = 'rabbit', queue = 'q', bind = { queue = 'r' }",
+            "E031",
+        ),
+        (
+            "broker = 'rabbit', queue = 'q', declare = { type = 'topic' }",
+            "E008",
+        ),
+        (
+            "broker = 'rabbit', exchange = '', topology = 'declare'",
+            "E031",
+        ),
+        ("broker = 'bus', queue = 'q', address = 'q'", "E031"),
+    ] {
+        assert_eq!(
+            codes(load_with(&bridge(FROM_MQTT, to), &[])),
+            [code],
+            "{to}"
+        );
+    }
+}
+
+#[test]
+fn binding_key_with_foreign_wildcards_gets_a_warning_with_the_right_key() {
+    let load = |key: &str| {
+        let from = format!("broker = 'rabbit', exchange = 'amq.topic', topic = '{key}'");
+        load_with(&bridge(&from, "broker = 'plant'"), &[])
+    };
+    for (key, meant) in [
+        ("plant/#", "plant.#"),
+        ("plant.>", "plant.#"),
+        ("a/+/b", "a.*.b"),
+    ] {
+        assert_eq!(codes(load(key)), ["W022"], "{key}");
+        assert!(
+            diagnostics(load(key))
+                .to_text(false)
+                .contains(&format!("write \"{meant}\""))
+        );
+        valid(load(meant));
+    }
+    valid(load("orders/new.c++"));
+}
+
+#[test]
+fn destination_that_is_not_mandatory_names_its_loss_and_ignores_on_unroutable() {
+    let text = bridge(
+        FROM_MQTT,
+        "broker = 'rabbit', exchange = 'x', mandatory = false",
+    );
+    let config = valid(load_with(&text, &[]));
+    assert_eq!(
+        component::<Amqp091Broker>(&config).sinks[0]
+            .spec
+            .sink
+            .losses
+            .len(),
+        1
+    );
+    assert_eq!(
+        codes(load_with(&format!("{text}on_unroutable = 'retry'"), &[])),
+        ["W015"]
+    );
+}
+
+#[test]
+fn channel_max_below_the_number_of_routes_is_an_error() {
+    let line = |n| {
+        route(
+            &format!("r{n}"),
+            &format!("broker = 'plant', topic = '{n}'"),
+            "broker = 'rabbit', queue = 'q'",
+        )
+    };
+    let routes: String = (0..70).map(line).collect();
+    valid(load_with(&format!("{BROKERS}{routes}"), &[]));
+    let text = format!("{BROKERS}amqp.channel_max = 64\n{routes}");
+    assert_eq!(codes(load_with(&text, &[])), ["E007"]);
 }

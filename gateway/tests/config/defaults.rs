@@ -1,8 +1,9 @@
 //! What a route gets when it has only `from` and `to`, and what older files may still say.
 
+use weida_bridge::adapter::{AnyAdapter, DeadLetterOverflow as OnFull};
+use weida_bridge::engine::{Overflow, Unroutable};
 use weida_bridge::{AckOn, DeliveryClass};
-use weida_gateway::config::valid::{DeadLetterTo, OnFull, Overflow, RouteConfig, Unroutable};
-use weida_gateway::config::{Input, load_text};
+use weida_gateway::config::{DeadLetterTo, RouteConfig};
 
 use super::pairs::ENDS;
 use super::{codes, load_with};
@@ -70,7 +71,7 @@ fn queue_is_not_drained_by_an_implicit_at_most_once_route() {
     assert_eq!(route.route.ack_on, AckOn::Receipt);
     assert_eq!(route.route.timeout, None);
     assert_eq!(route.overflow, Overflow::Block);
-    assert_eq!(route.dead_letter.to, DeadLetterTo::Store);
+    assert_eq!(route.dead_letter_to, DeadLetterTo::Store);
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn on_unroutable_defaults_by_source_and_is_obeyed() {
             let route = route(from, to, &format!("on_unroutable = '{word}'"));
             assert_eq!(route.settings().on_unroutable, written);
             if written == Unroutable::DeadLetter {
-                assert_eq!(route.dead_letter.to, DeadLetterTo::Store);
+                assert_eq!(route.dead_letter_to, DeadLetterTo::Store);
             }
         }
     }
@@ -132,30 +133,88 @@ fn full_dead_letter_store_pauses_only_a_source_that_keeps_its_messages() {
         (MQTT, OnFull::EvictLargestTopic),
     ] {
         let to = if from == PULL { TO_CLIENTS } else { TO_PEER };
-        let on_full = |keys| route(from, to, keys).dead_letter.bounds.on_full;
+        let on_full = |keys| route(from, to, keys).dead_letter_bounds.on_full;
         assert_eq!(on_full(""), default, "{from}");
         assert_eq!(on_full("dead_letter.on_full = 'block'"), OnFull::Block);
     }
 }
 
-/// Each line of the list sets one key to one value, as version 0.2.0 accepted it.
+/// Each line of the list sets one key to one value, as version 0.2.0 accepted it. A key of a
+/// broker, listener or route end must load with at least one protocol.
 #[test]
 fn every_key_of_version_0_2_still_loads() {
-    let folder = tempfile::tempdir().unwrap();
-    let input = Input {
-        file: folder.path().join("gateway.toml"),
-        allow_overcommit: true,
-        ..Input::default()
-    };
-    let mut obsolete = 0;
+    let adapters = weida_gateway::registry::adapters();
+    let mut rejected = Vec::new();
     for line in include_str!("keys-0.2.txt").lines() {
-        let found = codes(load_text(&input, Some(line.to_owned()), |_| Vec::new()));
-        // A lone key is not a whole configuration, so other findings are expected.
-        let is_refusal = |code: &&str| matches!(*code, "E002" | "E003" | "E004" | "E007" | "E008");
-        assert!(!found.iter().any(is_refusal), "{line}: {found:?}");
-        obsolete += usize::from(found.contains(&"W020"));
+        let loads = |adapter: &AnyAdapter| {
+            let (table, protocol) = (adapter.role.as_str(), adapter.protocol);
+            let owner = format!(
+                "{table} = [{{ name = 'x', protocol = '{protocol}', {} }}]",
+                if table == "broker" {
+                    "url = 'x'"
+                } else {
+                    "bind = 'x'"
+                },
+            );
+            let mut file: toml::Table = line.parse().unwrap();
+            let (top, value) = file.iter_mut().next().unwrap();
+            if let Some(keys) = value.get_mut(0).and_then(toml::Value::as_table_mut) {
+                if matches!(top.as_str(), "broker" | "listen") {
+                    keys.entry("protocol").or_insert(protocol.into());
+                }
+                for (_, end) in keys
+                    .iter_mut()
+                    .filter(|(key, _)| *key == "from" || *key == "to")
+                {
+                    let end = end.as_table_mut().unwrap();
+                    if !["broker", "listen", "socket", "weida"]
+                        .iter()
+                        .any(|key| end.contains_key(*key))
+                    {
+                        end.insert(adapter.end_key.unwrap_or(table).to_owned(), "x".into());
+                    }
+                }
+            }
+            let is_end = line.starts_with("route = [{ from") || line.starts_with("route = [{ to =");
+            let pattern = if protocol == "zmq" {
+                "{ pattern = 'pull',"
+            } else {
+                "{"
+            };
+            let owner = if is_end {
+                owner.replacen('{', pattern, 1)
+            } else {
+                String::new()
+            };
+            // A lone key is not a whole configuration, so other errors are expected.
+            let found = super::diagnostics(load_with(&format!("{owner}\n{file}"), &[]));
+            let is_rejection = |code| {
+                matches!(
+                    code,
+                    "E002" | "E003" | "E004" | "E005" | "E006" | "E007" | "E008"
+                )
+            };
+            // The placeholder "x" is not a valid item of every list.
+            let has_placeholder = line.contains("[\"x\"]");
+            let is_expected = |code| has_placeholder && matches!(code, "E006" | "E008");
+            !found
+                .iter()
+                .any(|entry| is_rejection(entry.code) && !is_expected(entry.code))
+        };
+        let mut candidates: Vec<&AnyAdapter> = adapters.iter().collect();
+        // Trying the likely protocol first saves time.
+        candidates.sort_by_key(|adapter| {
+            let role = &adapter.role.as_str()[..6];
+            (
+                !line.contains(&adapter.protocol[..3]),
+                !line.starts_with(role),
+            )
+        });
+        if !candidates.into_iter().any(loads) {
+            rejected.push(line);
+        }
     }
-    assert!(obsolete > 0);
+    assert!(rejected.is_empty(), "{rejected:#?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Order, pace, tenants and names of routes. `[gateway.md 2.2, 2.4, 9, 11]`
+//! Ordering keys, tenants, topic mapping and memory limits.
 
-use weida_gateway::config::valid::{ListenKind, Ordering};
+use weida_bridge::engine::Ordering;
 
 use super::{codes, load_with};
 
@@ -39,14 +39,13 @@ to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{r
     )
 }
 
-/// The key is read from the name of the source.
 #[test]
-fn gateway_2_2_a_key_is_read_before_the_name_changes() {
+fn ordering_key_uses_the_source_topic() {
     let (config, _) = load_with(&pushed("ordering = \"per-key\"\nkey = \"{1}\""), &[]).unwrap();
     let route = &config.routes[0];
-    assert_eq!(route.flow.ordering, Ordering::PerKey);
+    assert_eq!(route.ordering, Ordering::PerKey);
     assert_eq!(route.route.topic.as_str(), "plant.{rest}");
-    assert_eq!(route.route.filter, "plant/+/#");
+    assert_eq!(route.route.filters, ["plant/+/#"]);
     for (rest, code) in [
         ("ordering = \"total\"\nkey = \"{1}\"", "E031"),
         ("ordering = \"per-key\"\nkey = \"{2}\"", "E036"),
@@ -56,9 +55,8 @@ fn gateway_2_2_a_key_is_read_before_the_name_changes() {
     }
 }
 
-/// A route belongs to the tenant of its listener, and joins two of them only when it says so.
 #[test]
-fn gateway_11_a_route_joins_no_two_tenants_unasked() {
+fn route_between_tenants_needs_cross_tenant() {
     let (config, _) = load_with(&pushed(""), &[]).unwrap();
     assert_eq!(config.routes[0].route.tenant.as_deref(), Some("plant"));
     assert_eq!(
@@ -73,9 +71,8 @@ fn gateway_11_a_route_joins_no_two_tenants_unasked() {
     assert_eq!(joined("cross_tenant = true"), [""; 0]);
 }
 
-/// Dead letters belong to whom their route belongs to, and reach nobody else unasked.
 #[test]
-fn gateway_11_dead_letters_stay_with_their_tenant() {
+fn dead_letters_stay_with_their_tenant() {
     let dead = |listen: &str| {
         pushed(&format!(
             "dead_letter = {{ to = {{ listen = \"{listen}\", topic = \"dead/{{topic}}\" }} }}"
@@ -85,15 +82,14 @@ fn gateway_11_dead_letters_stay_with_their_tenant() {
     let tenants: Vec<_> = config
         .routes
         .iter()
-        .map(|it| it.route.tenant.as_deref())
+        .map(|route| route.route.tenant.as_deref())
         .collect();
     assert_eq!(tenants, [Some("plant"); 2]);
     assert_eq!(codes(load_with(&dead("b"), &[])), ["E049"]);
 }
 
-/// Sessions of a tenant: defaults are lowered to fit, what was spelled out is refused. `[reconciled R2]`
 #[test]
-fn gateway_11_a_tenant_has_its_sessions() {
+fn listener_sessions_fit_the_limit_of_their_tenant() {
     let with = |most: usize, listener: &str| {
         let text = BASE.replace(
             "tenant = \"plant\"\n",
@@ -105,12 +101,11 @@ fn gateway_11_a_tenant_has_its_sessions() {
     };
     let (config, _) = load_with(&with(50, ""), &[]).unwrap();
     let sessions: Vec<_> = config
-        .mqtt_listeners()
-        .map(|(_, it)| it.max_sessions)
+        .listeners()
+        .map(|table| table.listener().unwrap().max_sessions.unwrap().get())
         .collect();
     assert_eq!(sessions[0], 50);
     assert!(sessions[1] > 50);
-    assert!(matches!(config.listen[0].kind, ListenKind::Mqtt(_)));
     assert_eq!(
         codes(load_with(&with(50, "max_sessions = 60\n"), &[])),
         ["E041"]
@@ -119,9 +114,8 @@ fn gateway_11_a_tenant_has_its_sessions() {
     assert_eq!(codes(load_with(&unknown, &[])), ["E030"]);
 }
 
-/// `names` speaks of the one MQTT end that a route has.
 #[test]
-fn gateway_2_4_names_need_one_mqtt_end() {
+fn topic_mapping_needs_exactly_one_mqtt_end() {
     let names = "names = \"nats-server\"";
     assert_eq!(codes(load_with(&pushed(names), &[])), [""; 0]);
     let both = format!(
@@ -130,12 +124,11 @@ fn gateway_2_4_names_need_one_mqtt_end() {
     assert_eq!(codes(load_with(&both, &[])), ["E031"]);
 }
 
-/// Bounds of memory are sizes or shares, in their order.
 #[test]
-fn gateway_9_bounds_of_memory() {
+fn memory_thresholds_are_ordered_sizes_or_percentages() {
     let with = |limits: &str| load_with(&format!("{BASE}[limits]\n{limits}\n"), &[]);
     let (config, _) = with("memory_high = \"100MiB\"\nmemory_max = \"1GiB\"").unwrap();
-    let memory = config.limits.memory.unwrap();
+    let memory = config.memory.unwrap();
     assert_eq!((memory.high, memory.max), (100 << 20, 1 << 30));
     assert!(with("memory_high = \"50%\"").is_ok());
     for (limits, code) in [

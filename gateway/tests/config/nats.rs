@@ -1,268 +1,204 @@
-//! NATS servers and the routes that use them. `[nats 12, 15] [gateway.md 2.3] [reconciled 4, 6]`
+//! NATS brokers and their routes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass, Pattern};
-use weida_gateway::adapters;
-use weida_gateway::config::valid::{
-    Answers, ConsumerName, ForeignEnd, NatsEnd, NatsPlace, Origin, Provision, RouteConfig, Target,
-};
-use weida_gateway::config::{Config, Input, load_for};
+use weida_bridge::{AckOn, DeliveryClass};
+use weida_gateway::config::load_text;
+use weida_nats::NatsAdapter;
+use weida_nats::config::{Provision, SourceConfig};
 
-use super::{codes, load_with};
+use super::{Loaded, codes, diagnostics, input, load_with, valid};
 
+/// The broker `n` comes last, so that tests can append keys to it.
 const BASE: &str = r##"
-[gateway]
-data_dir = "data"
 [identity]
 trust = ["sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["*"]
 subscribe = ["*"]
-[[listen]]
+[[listener]]
 name = "clients"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [[broker]]
 name = "n"
-protocol = "nats"
 url = "nats://localhost"
 "##;
 
-fn with(route: &str) -> String {
-    format!("{BASE}[[route]]\nname = \"r\"\n{route}\n")
+const PUSH: &str = "weida = 'weida://hub:7443/x', pattern = 'push'";
+const PULL: &str = "weida = '/x', pattern = 'pull'";
+const REPLY: &str = "weida = '/x', pattern = 'reply'";
+const CONSUMER: &str = "stream = 'S', consumer = 'c'";
+const NONE: [&str; 0] = [];
+
+fn route(name: &str, from: &str, to: &str, more: &str) -> String {
+    format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n{more}\n")
 }
 
-fn found(route: &str) -> Vec<&'static str> {
-    codes(load_with(&with(route), &[]))
+fn load(rest: &str) -> Loaded {
+    load_with(&format!("{BASE}{rest}"), &[])
 }
 
-fn route(config: &Config, name: &str) -> RouteConfig {
-    let mut routes = config.routes.iter();
-    let found = routes.find(|it| it.route.id.as_str() == name);
-    found.unwrap_or_else(|| panic!("{name}")).clone()
+/// Loads a route from the broker to a weida peer.
+fn source(keys: &str, more: &str) -> Loaded {
+    load(&route("r", &format!("broker = 'n', {keys}"), PUSH, more))
 }
 
-fn end(route: &RouteConfig) -> &NatsEnd {
-    match route.from.foreign().or_else(|| route.to.foreign()) {
-        Some(ForeignEnd::Nats(end)) => end,
-        other => panic!("{other:?}"),
-    }
+/// Loads a route to the broker.
+fn sink(from: &str, keys: &str, more: &str) -> Loaded {
+    load(&route("r", from, &format!("broker = 'n', {keys}"), more))
 }
 
-/// The tables of the complete example that concern NATS, with a credentials file in the folder.
 #[test]
-fn nats_15_the_complete_example_is_good() {
+fn nats_keys_of_version_0_2_load() {
     let folder = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str| {
-        let file = folder.path().join(name);
-        std::fs::write(&file, text).unwrap();
-        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-        file
-    };
-    write("gw.creds", "a token and a seed\n");
-    let example = r##"
-[[broker]]
-name = "nats"
-protocol = "nats"
-url = "tls://nats:4222"
-creds_file = "gw.creds"
-nats = { jetstream = true, echo = false, sync_always = false }
-[[route]]
-name = "tele-in"
-from = { broker = "nats", subject = "tele.>", queue = "gw" }
-to = { weida = "/tele", pattern = "publish" }
-delivery = "at-most-once"
-overflow = "drop-newest"
-[[route]]
-name = "alarms-out"
-from = { weida = "weida://hub:7443/alarms", pattern = "subscribe" }
-to = { broker = "nats", subject = "alarms.{topic}" }
-delivery = "at-most-once"
-[[route]]
-name = "jobs-in"
-from = { broker = "nats", stream = "JOBS", consumer = "weida", filter_subject = "jobs.new", ack_mode = "double", ack_wait = "30s", max_deliver = 20, provision = "passive" }
-to = { weida = "weida://hub:7443/jobs", pattern = "push" }
-[[route]]
-name = "archive"
-from = { listen = "clients", filter = "archive/#", qos = 1 }
-to = { broker = "nats", subject = "archive.{rest}", expect_stream = "ARCHIVE", dedup = true }
-ack_on = "accepted"
-[[route]]
-name = "lookup"
-from = { weida = "/lookup", pattern = "reply" }
-to = { broker = "nats", subject = "lookup", reply = "first" }
-delivery = "at-most-once"
-timeout = "2s"
-"##;
-    let input = Input {
-        file: write("gateway.toml", &format!("{BASE}{example}")),
-        allow_overcommit: true,
-        ..Input::default()
-    };
-    let (config, report) =
-        load_for(&input, adapters::refused).unwrap_or_else(|it| panic!("{}", it.to_text(false)));
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
-    let jobs = route(&config, "jobs-in");
-    assert_eq!(jobs.route.delivery, DeliveryClass::AtLeastOnce);
-    let NatsPlace::From(Origin::Stream(from)) = &end(&jobs).place else {
-        panic!("{jobs:?}");
-    };
-    assert_eq!(&*from.stream, "JOBS");
-    assert_eq!(from.consumer, ConsumerName::Configured("weida".into()));
-    assert_eq!(from.provision, Provision::Passive);
-    assert_eq!(from.ack_wait, Some(Duration::from_secs(30)));
-    let archive = route(&config, "archive");
-    assert_eq!(archive.direction(), "across");
-    let lookup = route(&config, "lookup");
-    assert_eq!(
-        end(&lookup).place,
-        NatsPlace::To(Target::Ask(Answers::First))
-    );
-    assert_eq!(lookup.route.ack_on, AckOn::Reply);
-}
-
-/// Only a consumer has a way for messages that nobody takes.
-#[test]
-fn dead_letters_go_back_to_consumers_only() {
-    let dead = |from: &str, more: &str| {
-        found(&format!(
-            r#"from = {{ {from} }}
-to = {{ weida = "weida://hub:7443/jobs", pattern = "push" }}
-dead_letter = {{ to = "broker" }}
-{more}"#
-        ))
-    };
-    let consumer = r#"broker = "n", stream = "S", consumer = "c""#;
-    assert_eq!(dead(consumer, ""), [""; 0]);
-    let subject = r#"broker = "n", subject = "a""#;
-    let forgets = "delivery = \"at-most-once\"\noverflow = \"drop-newest\"";
-    assert_eq!(dead(subject, forgets), ["E057"]);
-    let listener = r#"listen = "clients", filter = "a", qos = 1"#;
-    assert_eq!(dead(listener, ""), ["E057"]);
-}
-
-/// The examples of the NATS guide form one valid configuration.
-#[test]
-fn the_example_of_the_documentation_is_good() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/nats.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let blocks = page.split("```toml\n").skip(1);
-    let example: String = blocks
-        .map(|rest| rest.split_once("```").unwrap().0)
-        .collect();
-    let folder = tempfile::tempdir().unwrap();
-    let creds = folder.path().join("gateway.creds");
+    let creds = folder.path().join("gw.creds");
     std::fs::write(&creds, "a token and a seed\n").unwrap();
     std::fs::set_permissions(&creds, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let file = folder.path().join("gateway.toml");
-    std::fs::write(&file, example).unwrap();
-    let input = Input {
-        file,
-        allow_overcommit: true,
-        ..Input::default()
-    };
-    let (_, report) =
-        load_for(&input, adapters::refused).unwrap_or_else(|it| panic!("{}", it.to_text(false)));
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
+    let from = "broker = 'n', stream = 'JOBS', consumer = 'weida', filter_subject = 'jobs.new', \
+                ack_mode = 'double', ack_wait = '30s', max_deliver = 20, provision = 'update'";
+    let text = format!(
+        "{BASE}protocol = 'nats'\ncreds_file = 'gw.creds'\n\
+         nats = {{ jetstream = true, echo = false }}\n{}",
+        route("jobs", from, PUSH, "")
+    );
+    let loaded = load_text(&input(folder.path().join("gateway.toml")), text);
+    let (config, warnings) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+    assert_eq!(codes(Err(warnings)), ["W020"; 3]);
+    let jobs = &config.routes[0];
+    assert_eq!(jobs.route.delivery, DeliveryClass::AtLeastOnce);
+    assert_eq!(jobs.route.filters, ["jobs.new"]);
+    let from: &SourceConfig = jobs.from.as_ref().unwrap().config().unwrap();
+    assert_eq!(from.provision, Some(Provision::Ensure));
+    assert_eq!(from.ack_wait.unwrap().get(), Duration::from_secs(30));
 }
 
-/// Every way to join a place at a server with a side of weida: which are routes, and what they may promise.
 #[test]
-fn nats_2_each_place_goes_with_what_it_can_do() {
-    let (subject, stream, bucket) = (
-        "subject = \"a.*\"",
-        "stream = \"S\", consumer = \"c\"",
-        "bucket = \"B\"",
-    );
-    for (from, pattern, at_least_once, at_most_once) in [
-        (subject, "publish", "E038", ""),
-        (subject, "push", "E038", ""),
-        (subject, "request", "E038", ""),
-        (stream, "publish", "E038", ""),
-        (stream, "push", "", ""),
-        (stream, "request", "E048", "E048"),
-        (bucket, "publish", "E038", ""),
-        (bucket, "push", "E038", ""),
-        (bucket, "request", "E048", "E048"),
+fn nats_topic_is_another_name_for_subject() {
+    for keys in [
+        "topic = ['a.>', 'b.*']",
+        "stream = 'S', topic = ['a.>', 'b.*']",
     ] {
-        let weida = match pattern {
-            "publish" => "/x",
-            _ => "weida://hub:7443/x",
-        };
-        let ends = format!(
-            "from = {{ broker = \"n\", {from} }}\nto = {{ weida = \"{weida}\", pattern = \"{pattern}\" }}\n"
+        assert_eq!(
+            valid(source(keys, "")).routes[0].route.filters,
+            ["a.>", "b.*"]
         );
-        let drops = match (from == subject, pattern) {
-            (true, "push") => "overflow = \"drop-newest\"\n",
-            _ => "",
-        };
-        for (delivery, wanted) in [
-            ("at-least-once", at_least_once),
-            ("at-most-once", at_most_once),
-        ] {
-            let text = format!("{ends}delivery = \"{delivery}\"\n{drops}");
-            let mut codes = found(&text);
-            codes.retain(|code| *code != "E040");
-            let wanted: Vec<&str> = [wanted].into_iter().filter(|it| !it.is_empty()).collect();
-            assert_eq!(codes, wanted, "{from} to {pattern}, {delivery}");
+    }
+    let config = valid(sink(PULL, "topic = 'in.{topic}'", ""));
+    assert_eq!(config.routes[0].route.topic.as_str(), "in.{topic}");
+    let config = valid(load(&route("r", PULL, "broker = 'n'", "")));
+    assert!(config.routes[0].route.topic.is_identity());
+}
+
+#[test]
+fn foreign_wildcards_in_a_nats_subject_get_a_correction() {
+    for (written, corrected) in [
+        ("plant/#", "plant.>"),
+        ("plant.#", "plant.>"),
+        ("plant.+", "plant.*"),
+    ] {
+        for keys in ["subject", "stream = 'S', subject", "bucket = 'B', watch"] {
+            let warnings = diagnostics(source(&format!("{keys} = '{written}'"), ""));
+            let [warning] = warnings.entries() else {
+                panic!("{}", warnings.to_text(false));
+            };
+            assert_eq!(
+                (warning.code, &warning.help),
+                ("W022", &format!("write {corrected:?}"))
+            );
+            valid(source(&format!("{keys} = '{corrected}'"), ""));
         }
     }
-    for (to, pull, reply) in [
-        ("subject = \"a\"", "E038", ""),
-        ("subject = \"a\", expect_stream = \"S\"", "", ""),
-        ("bucket = \"B\"", "", ""),
-        ("bucket = \"B\", kv = \"get\"", "E048", ""),
-    ] {
-        let route = |pattern: &str, delivery: &str| {
-            found(&format!(
-                "from = {{ weida = \"/x\", pattern = \"{pattern}\" }}\nto = {{ broker = \"n\", {to} }}\ndelivery = \"{delivery}\""
-            ))
-        };
-        let wanted: Vec<&str> = [pull].into_iter().filter(|it| !it.is_empty()).collect();
-        assert_eq!(route("pull", "at-least-once"), wanted, "{to}");
-        let wanted: Vec<&str> = [reply].into_iter().filter(|it| !it.is_empty()).collect();
-        assert_eq!(route("reply", "at-most-once"), wanted, "{to}");
+}
+
+#[test]
+fn only_a_nats_consumer_takes_dead_letters_back() {
+    let to_broker = "dead_letter = { to = 'broker' }";
+    assert_eq!(codes(source(CONSUMER, to_broker)), NONE);
+    assert_eq!(codes(source("subject = 'a'", to_broker)), ["E057"]);
+}
+
+#[test]
+fn only_nats_streams_and_buckets_give_at_least_once() {
+    let reliable = "delivery = 'at-least-once'";
+    assert_eq!(codes(source(CONSUMER, reliable)), NONE);
+    for keys in ["subject = 'a.*'", "bucket = 'B'"] {
+        assert!(codes(source(keys, reliable)).contains(&"E038"), "{keys}");
+        assert_eq!(
+            valid(source(keys, "")).routes[0].route.delivery,
+            DeliveryClass::AtMostOnce
+        );
+    }
+    assert_eq!(codes(sink(PULL, "subject = 'a'", reliable)), ["E038"]);
+    for keys in ["expect_stream = 'S'", "bucket = 'B'"] {
+        assert_eq!(codes(sink(PULL, keys, reliable)), NONE, "{keys}");
     }
 }
 
-/// What a destination can say of a message, and what only the operator can state.
 #[test]
-fn reconciled_4_a_stream_gives_accepted_and_stored_only_where_stated() {
-    let pull = |to: &str, ack_on: &str, synced: bool| {
-        let text = with(&format!(
-            "from = {{ weida = \"/x\", pattern = \"pull\" }}\nto = {{ broker = \"n\", {to} }}\nack_on = \"{ack_on}\"\ndelivery = \"{}\"",
-            match to.contains("stream") {
-                true => "at-least-once",
-                false => "at-most-once",
-            }
-        ));
-        let text = match synced {
-            true => text.replace(
-                "url = \"nats://localhost\"\n",
-                "url = \"nats://localhost\"\nnats = { sync_always = true }\n",
-            ),
-            false => text,
-        };
-        codes(load_with(&text, &[]))
+fn nats_requests_need_a_core_subject_or_a_destination() {
+    let request = "weida = 'weida://hub:7443/x', pattern = 'request'";
+    let from = |keys| {
+        codes(load(&route(
+            "r",
+            &format!("broker = 'n', {keys}"),
+            request,
+            "",
+        )))
     };
-    let stream = "subject = \"a\", expect_stream = \"S\"";
-    for (to, level, synced, good) in [
-        ("subject = \"a\"", "sent", false, true),
-        ("subject = \"a\"", "receipt", false, true),
-        ("subject = \"a\"", "accepted", false, false),
+    assert_eq!(from("subject = 'a.*'"), NONE);
+    assert_eq!(from(CONSUMER), ["E048"]);
+    assert_eq!(from("bucket = 'B'"), ["E048"]);
+    let get = "bucket = 'B', kv = 'get'";
+    assert_eq!(codes(sink(PULL, get, "")), ["E048"]);
+    for (keys, ack_only) in [
+        ("subject = 'a'", false),
+        ("subject = 'a', reply = 'none'", true),
+        ("expect_stream = 'S'", true),
+        ("bucket = 'B'", true),
+        (get, false),
+    ] {
+        assert_eq!(
+            valid(sink(REPLY, keys, "")).routes[0].sink.ack_only,
+            ack_only,
+            "{keys}"
+        );
+    }
+    assert_eq!(
+        valid(sink(REPLY, "reply = 'first'", "")).routes[0]
+            .route
+            .ack_on,
+        AckOn::Reply
+    );
+    assert_eq!(
+        codes(sink(REPLY, "expect_stream = 'S', reply = 'first'", "")),
+        ["E008"]
+    );
+    assert_eq!(
+        codes(sink(REPLY, "reply = 'first', window = '2s'", "")),
+        ["E045"]
+    );
+}
+
+#[test]
+fn nats_stream_confirms_stored_only_with_sync_always() {
+    let (core, stream) = ("subject = 'a'", "expect_stream = 'S'");
+    for (to, level, syncs, is_valid) in [
+        (core, "sent", false, true),
+        (core, "receipt", false, true),
+        (core, "accepted", false, false),
         (stream, "receipt", false, true),
         (stream, "accepted", false, true),
         (stream, "stored", false, false),
@@ -270,147 +206,182 @@ fn reconciled_4_a_stream_gives_accepted_and_stored_only_where_stated() {
         (stream, "processed", true, false),
         (stream, "reply", true, false),
     ] {
-        let wanted: &[&str] = if good { &[] } else { &["E037"] };
-        assert_eq!(pull(to, level, synced), wanted, "{to} {level}");
+        let route = route(
+            "r",
+            PULL,
+            &format!("broker = 'n', {to}"),
+            &format!("ack_on = '{level}'"),
+        );
+        let found = codes(load(&format!("nats.sync_always = {syncs}\n{route}")));
+        let expected: &[&str] = if is_valid { &[] } else { &["E037"] };
+        assert_eq!(found, expected, "{to} {level}");
     }
 }
 
-/// A subscription is cut off when it is not read: such a route says what it drops. `[reconciled R7]`
 #[test]
-fn r7_a_nats_subject_names_what_is_dropped() {
-    let push = |overflow: &str| {
-        found(&format!(
-            "from = {{ broker = \"n\", subject = \"a.>\" }}\nto = {{ weida = \"weida://hub:7443/x\", pattern = \"push\" }}\ndelivery = \"at-most-once\"\n{overflow}"
-        ))
-    };
-    assert_eq!(push(""), [""; 0]);
-    assert_eq!(push("overflow = \"reject\""), ["E040"]);
-    for drops in ["drop-newest", "drop-oldest"] {
-        assert_eq!(push(&format!("overflow = \"{drops}\"")), [""; 0]);
-    }
+fn full_route_from_a_core_subject_must_drop() {
+    let overflow = |policy| codes(source("subject = 'a.>'", &format!("overflow = '{policy}'")));
+    assert_eq!(overflow("reject"), ["E040"]);
+    assert_eq!(overflow("drop-newest"), NONE);
+    assert_eq!(overflow("drop-oldest"), NONE);
 }
 
-/// What nobody should configure, each found before anything is dialled. `[nats 12]`
 #[test]
-fn nats_12_what_is_refused() {
-    let from = |from: &str| {
-        found(&format!(
-            "from = {{ broker = \"n\", {from} }}\nto = {{ weida = \"weida://hub:7443/x\", pattern = \"push\" }}"
-        ))
-    };
-    let stream = "stream = \"S\", consumer = \"c\"";
-    for (wrong, code) in [
-        ("ack_wait = \"1s\"", "E007"),
+fn invalid_nats_consumer_settings_are_rejected() {
+    for (keys, code) in [
+        ("ack_wait = '1s'", "E007"),
         ("max_deliver = 3", "E056"),
-        ("filter_subject = \"a b\"", "E035"),
-        ("queue = \"gw\"", "E045"),
-        ("qos = 1", "E031"),
-        ("backoff = [\"10\"]", "E006"),
-        ("stream_subjects = [\"a\"]", "E056"),
+        (
+            "max_deliver = 5, backoff = ['1s', '2s', '3s', '4s', '5s']",
+            "E056",
+        ),
+        ("filter_subject = 'a b'", "E035"),
+        ("queue = 'gw'", "E045"),
+        ("backoff = ['10']", "E006"),
+        ("stream_subjects = ['a']", "E056"),
+        ("start = 'new'", "W015"),
+        ("ack_wait = '5s', backoff = ['5s']", "W015"),
+        ("bucket = 'B'", "E031"),
     ] {
-        assert_eq!(from(&format!("{stream}, {wrong}")), [code], "{wrong}");
-    }
-    assert_eq!(from("stream = \"S\""), [""; 0]);
-    assert_eq!(from("stream = \"S\", provision = \"passive\""), ["E009"]);
-    assert_eq!(
-        from("stream = \"S\", consumer = \"c\", subject = \"a\""),
-        ["E031"]
-    );
-    assert_eq!(from("queue = \"gw\""), ["E031"]);
-    let reads = |subject: &str, more: &str| {
-        found(&format!(
-            "from = {{ broker = \"n\", subject = \"{subject}\"{more} }}\nto = {{ weida = \"/x\", pattern = \"publish\" }}\ndelivery = \"at-most-once\""
-        ))
-    };
-    for system in [">", "$JS.>", "$SYS.>", "_INBOX.>"] {
-        assert_eq!(reads(system, ""), ["E056"], "{system}");
-        assert_eq!(reads(system, ", allow_system = true"), [""; 0], "{system}");
-    }
-    let broker = |more: &str| {
-        let text = BASE.replace(
-            "url = \"nats://localhost\"\n",
-            &format!("url = \"nats://localhost\"\n{more}\n"),
+        assert_eq!(
+            codes(source(&format!("{CONSUMER}, {keys}"), "")),
+            [code],
+            "{keys}"
         );
-        codes(load_with(&text, &[("SECRET", "x")]))
-    };
-    assert_eq!(broker("username = \"me\""), ["E009"]);
-    assert_eq!(broker("password_env = \"PATH\""), ["E009"]);
-    assert_eq!(
-        broker("username = \"me\"\npassword_env = \"PATH\"\ntoken_env = \"PATH\""),
-        ["E012"]
-    );
-    assert_eq!(broker("token_env = \"PATH\""), [""; 0]);
-    assert_eq!(broker("stall_timeout = \"5s\""), ["E003"]);
-    assert_eq!(broker("nats = { jetstream = false }"), [""; 0]);
-    let remote = BASE.replace("nats://localhost", "nats://far.example");
-    let login = |more: &str| {
-        let text = remote.replace(
-            "far.example\"\n",
-            &format!("far.example\"\ntoken_env = \"PATH\"\n{more}"),
-        );
-        codes(load_with(&text, &[]))
-    };
-    assert_eq!(login(""), ["E023"]);
-    assert_eq!(login("allow_plaintext_password = true\n"), [""; 0]);
+    }
+    for (keys, code) in [
+        ("stream = 'S', provision = 'passive'", "E009"),
+        ("stream = 'a.b'", "E056"),
+        ("bucket = 'a.b'", "E056"),
+        ("queue = 'gw'", "E031"),
+        ("subject = 'a..b'", "E035"),
+        ("subject = 'a', consumer = 'c'", "E045"),
+    ] {
+        assert_eq!(codes(source(keys, "")), [code], "{keys}");
+    }
 }
 
-/// Routes with a NATS server at one end and another protocol, or another server, at the other. `[gateway.md 1]`
 #[test]
-fn gateway_1_nats_goes_with_every_other_foreign_end() {
-    let other = r##"
-[[broker]]
-name = "m"
-protocol = "nats"
-url = "nats://localhost:4223"
-[[broker]]
-name = "pub"
-protocol = "zmq"
-url = "tcp://localhost:6000"
-pattern = "pub"
-[[broker]]
-name = "pull"
-protocol = "zmq"
-url = "tcp://localhost:6001"
-pattern = "pull"
-"##;
+fn routes_that_share_a_nats_consumer_need_the_same_subjects() {
+    let reads = |name, subject| {
+        let from = format!("broker = 'n', {CONSUMER}, subject = {subject}");
+        route(
+            name,
+            &from,
+            &format!("weida = 'weida://hub:7443/{name}', pattern = 'push'"),
+            "",
+        )
+    };
+    let first = reads("one", "['a', 'b']");
+    assert_eq!(
+        codes(load(&(first.clone() + &reads("two", "['b', 'a']")))),
+        NONE
+    );
+    assert_eq!(codes(load(&(first + &reads("two", "'a'")))), ["E056"]);
+}
+
+#[test]
+fn nats_system_subjects_need_allow_system() {
+    for subject in [">", "$JS.>", "$SYS.>", "_INBOX.>"] {
+        let keys = format!("subject = ['a', '{subject}']");
+        assert_eq!(codes(source(&keys, "")), ["E056"], "{subject}");
+        assert_eq!(
+            codes(source(&format!("{keys}, allow_system = true"), "")),
+            NONE
+        );
+    }
+}
+
+#[test]
+fn nats_broker_has_one_complete_login() {
+    assert_eq!(codes(load("token_env = 'PATH'")), NONE);
+    for (keys, code) in [
+        ("username = 'me'", "E009"),
+        ("password_env = 'PATH'", "E009"),
+        (
+            "username = 'me'\npassword_env = 'PATH'\ntoken_env = 'PATH'",
+            "E012",
+        ),
+        ("nats.inbox_prefix = 'a.*'", "E035"),
+    ] {
+        assert_eq!(codes(load(keys)), [code], "{keys}");
+    }
+    let remote = BASE.replace("nats://localhost", "nats://far.example") + "token_env = 'PATH'\n";
+    assert_eq!(codes(load_with(&remote, &[])), ["E023"]);
+    assert_eq!(
+        codes(load_with(
+            &(remote + "allow_plaintext_password = true"),
+            &[]
+        )),
+        NONE
+    );
+}
+
+#[test]
+fn nats_broker_changes_only_with_what_concerns_it() {
+    let reader = |broker: &str, to: &str| {
+        let to = format!("weida = 'weida://hub:7443/{to}', pattern = 'push'");
+        route(
+            broker,
+            &format!("broker = '{broker}', stream = 'S'"),
+            &to,
+            "",
+        )
+    };
+    let spec = |rest: &str| {
+        let other = "[[broker]]\nname = 'm'\nurl = 'nats://localhost:4223'\n";
+        let config = valid(load(&format!("{other}{}{rest}", reader("n", "x"))));
+        let mut specs = config.components.iter().filter(|spec| spec.name() == "n");
+        specs
+            .find_map(|spec| spec.downcast::<NatsAdapter>())
+            .unwrap()
+            .clone()
+    };
+    assert_eq!(spec(""), spec("[limits]\nmax_retained = 5"));
+    // Both brokers may be the same server, whose default consumers their routes then share out.
+    assert_ne!(spec(""), spec(&reader("m", "y")));
+}
+
+#[test]
+fn nats_routes_join_other_protocols() {
+    let others = "[[broker]]\nname = 'm'\nurl = 'nats://localhost:4223'\n\
+        [[broker]]\nname = 'pub'\nprotocol = 'zmq'\n\
+        url = 'tcp://localhost:6000'\npattern = 'pub'\n\
+        [[broker]]\nname = 'pull'\nprotocol = 'zmq'\n\
+        url = 'tcp://localhost:6001'\npattern = 'pull'\n";
+    let (consumer, core) = (
+        format!("broker = 'n', {CONSUMER}"),
+        "broker = 'n', subject = 'a.>'",
+    );
     for (from, to, delivery) in [
+        (&*consumer, "listener = 'clients'", "at-least-once"),
         (
-            "{ broker = \"n\", stream = \"S\", consumer = \"c\" }",
-            "{ listen = \"clients\", topic = \"{topic}\" }",
+            &*consumer,
+            "broker = 'm', expect_stream = 'S'",
             "at-least-once",
         ),
         (
-            "{ listen = \"clients\", filter = \"a/#\" }",
-            "{ broker = \"n\", subject = \"b.{rest}\", expect_stream = \"S\" }",
+            "listener = 'clients', topic = 'a/#'",
+            "broker = 'n', subject = 'b.{rest}', expect_stream = 'S'",
             "at-least-once",
         ),
+        (core, "socket = 'pub'", "at-most-once"),
         (
-            "{ broker = \"n\", stream = \"S\", consumer = \"c\" }",
-            "{ broker = \"m\", expect_stream = \"S\" }",
-            "at-least-once",
-        ),
-        (
-            "{ broker = \"n\", subject = \"a.>\" }",
-            "{ socket = \"pub\" }",
+            "socket = 'pull'",
+            "broker = 'n', subject = 'jobs'",
             "at-most-once",
         ),
         (
-            "{ socket = \"pull\" }",
-            "{ broker = \"n\", subject = \"jobs\" }",
+            core,
+            "listener = 'clients', reply = 'response-topic'",
             "at-most-once",
         ),
     ] {
-        let drops = match from.contains("subject") {
-            true => "overflow = \"drop-newest\"",
-            false => "",
-        };
-        let route = format!("from = {from}\nto = {to}\ndelivery = \"{delivery}\"\n{drops}");
-        let text = format!("{BASE}{other}[[route]]\nname = \"r\"\n{route}\n");
-        assert_eq!(codes(load_with(&text, &[])), [""; 0], "{from} to {to}");
+        let route = route("r", from, to, &format!("delivery = '{delivery}'"));
+        assert_eq!(
+            codes(load(&format!("{others}{route}"))),
+            NONE,
+            "{from} to {to}"
+        );
     }
-    let asks = "from = { broker = \"n\", subject = \"ask\" }\nto = { listen = \"clients\", reply = \"response-topic\" }\ndelivery = \"at-most-once\"";
-    let config = load_with(&with(asks), &[]).expect("it is good").0;
-    assert_eq!(config.routes[0].pattern, Pattern::Request);
-    let wrong = asks.replace("response-topic", "first");
-    assert_eq!(found(&wrong), ["E008"]);
 }

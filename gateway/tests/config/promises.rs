@@ -1,4 +1,4 @@
-//! What a route may promise, and what it says that it loses. `[weida BR-2 to BR-5]`
+//! What a route may promise, and what it says that it loses.
 
 use crate::{BASE, load_with};
 
@@ -16,8 +16,8 @@ fn with_route(ends: &str, promises: &str) -> String {
 const PUSH: &str = r#"from = { listen = "mqtt-tls", filter = "plant/#" }
 to = { weida = "weida://sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub/in", pattern = "push" }"#;
 
-/// Nothing about a route is implied by what its ends are called: each end says where it is and what it does there.
-/// `[weida BR-2]`
+/// Each end names its place. Only the weida pattern may be derived.
+///
 #[test]
 fn br_2_a_route_states_both_of_its_ends() {
     let whole = with_route(PUSH, "");
@@ -31,7 +31,6 @@ fn br_2_a_route_states_both_of_its_ends() {
         "listen = \"mqtt-tls\", ",
         ", filter = \"plant/#\"",
         address,
-        ", pattern = \"push\"",
     ] {
         let less = whole.replacen(missing, "", 1);
         assert_ne!(less, whole, "{missing}");
@@ -40,7 +39,7 @@ fn br_2_a_route_states_both_of_its_ends() {
 }
 
 /// What a destination cannot give is refused by the check, whatever the source wants: all pairs of pattern and level.
-/// What is lost must be written down as `at-most-once`, and holding a message in a task is never `stored`. `[weida BR-3, BR-4]`
+/// What is lost must be written down as `at-most-once`, and holding a message in a task is never `stored`.
 #[test]
 fn br_3_br_4_no_route_promises_more_than_its_ends_give() {
     const LEVELS: [&str; 6] = [

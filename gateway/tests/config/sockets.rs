@@ -1,17 +1,16 @@
-//! ZeroMQ sockets and the routes that use them. `[zmq 17.2, 17.5] [reconciled 6]`
+//! ZeroMQ sockets and the routes that use them.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
 
-use weida_bridge::{AckOn, Pattern};
-use weida_gateway::config::valid::{ForeignEnd, FrameLayout, SocketPattern, ZmqAuth};
-use weida_gateway::config::{Input, load, needs_restart};
+use weida_bridge::AckOn;
+use weida_gateway::config::{Input, load};
+use weida_gateway::registry;
 
 use super::{codes, load_with};
 
 const KEY: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 
-/// The tables of the complete example that concern ZeroMQ, with files in the folder.
+/// Every socket pattern, written with the key names of version 0.2.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
@@ -125,45 +124,8 @@ publish = ["/tasks", "/zmq-service"]
 subscribe = ["/market/ticks"]
 "##;
 
-/// A socket gets another adapter when its terms, its bounds or its routes change: nothing of it waits for a restart.
 #[test]
-fn gateway_7_4_a_socket_needs_no_restart() {
-    // The weida listener, the socket of the workers, and the route to them.
-    let part = |from: &str, to: &str| {
-        let [from, to] = [from, to].map(|it| EXAMPLE.find(it).unwrap());
-        &EXAMPLE[from..to]
-    };
-    let weida = part("[gateway]", "[[listen]]\nname = \"zmq-quotes\"");
-    let workers = part(
-        "[[broker]]\nname = \"zmq-workers\"",
-        "[[broker]]\nname = \"zmq-service\"",
-    );
-    let route = part(
-        "[[route]]\nname = \"work-out\"",
-        "[[route]]\nname = \"zmq-ask\"",
-    );
-    let grant = "[[grant]]\nwho = [\"peer:*\"]\npublish = [\"/tasks\"]\n";
-    let settings = |workers: &str, rest: &str| {
-        let loaded = load_with(&format!("{weida}{workers}{route}{grant}{rest}"), &[]);
-        let (config, _) = loaded.unwrap_or_else(|it| panic!("{}", it.to_text(false)));
-        config.loaded.settings.clone()
-    };
-    let old = settings(workers, "");
-    let fixed = |workers: &str, rest: &str| {
-        let new = settings(workers, rest);
-        assert!(!old.changes(&new).is_empty());
-        needs_restart(&old, &new, &old.changes(&new)).len()
-    };
-    let listener = "[[listen]]\nname = \"more\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:7444\"";
-    assert_eq!(fixed(workers, "[limits]\nmax_message_bytes = \"2MiB\""), 0);
-    assert_eq!(fixed(workers, "[limits]\nmax_topic_bytes = 200"), 0);
-    assert_eq!(fixed(workers, listener), 0);
-    assert_eq!(fixed(&workers.replace("6003", "6009"), ""), 0);
-    assert_eq!(fixed(workers, "[store]\nmin_free_disk = \"1MiB\""), 1);
-}
-
-#[test]
-fn zmq_17_5_the_complete_example_is_good() {
+fn example_with_every_pattern_loads_without_diagnostics() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let file = folder.path().join(name);
@@ -176,48 +138,28 @@ fn zmq_17_5_the_complete_example_is_good() {
     let input = Input {
         file: write("gateway.toml", EXAMPLE),
         allow_overcommit: true,
+        adapters: registry::adapters(),
         ..Input::default()
     };
-    let (config, report) = load(&input).unwrap_or_else(|it| panic!("{}", it.to_text(false)));
-    assert!(report.findings().is_empty(), "{}", report.to_text(false));
-
-    let (_, quotes) = config.zmq_listeners().next().unwrap();
-    assert_eq!(quotes.socket.pattern, SocketPattern::XPub);
-    assert_eq!(quotes.socket.bind, ["tcp://0.0.0.0:5556"]);
-    let ZmqAuth::Curve { allowed, .. } = &quotes.auth else {
-        panic!("{:?}", quotes.auth);
-    };
-    assert_eq!(allowed.as_ref().unwrap().len(), 1);
-    let feed = config.brokers[0].zmq().unwrap();
-    assert_eq!(feed.options.heartbeat_ivl, Duration::from_secs(2));
-    assert_eq!(feed.options.security.mechanism(), "CURVE");
-    assert_eq!(config.brokers[1].zmq().unwrap().connect.len(), 2);
+    let (config, report) =
+        load(&input).unwrap_or_else(|report| panic!("{}", report.to_text(false)));
+    assert!(report.is_empty(), "{}", report.to_text(false));
 
     let route = |name: &str| {
         let mut routes = config.routes.iter();
-        routes.find(|it| it.route.id.as_str() == name).unwrap()
+        routes
+            .find(|route| route.route.id.as_str() == name)
+            .unwrap()
     };
-    let end = |name: &str| match route(name)
-        .from
-        .foreign()
-        .or_else(|| route(name).to.foreign())
-    {
-        Some(ForeignEnd::Zmq(end)) => end,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(end("ticks-in").prefixes, [b"ticks."]);
-    assert_eq!(end("ticks-in").frames, FrameLayout::TopicPayload);
-    assert!(matches!(end("quotes-out").frames, FrameLayout::Parts(_)));
-    assert_eq!(end("zmq-jobs-in").frames, FrameLayout::Single);
-    // Work waits for workers as long as it takes.
+    assert_eq!(route("ticks-in").source.prefixes, ["ticks."]);
+    // A job waits for a worker as long as it takes.
     assert_eq!(route("work-out").route.timeout, None);
     assert_eq!(route("zmq-serve").route.ack_on, AckOn::Reply);
-    assert_eq!(route("zmq-ask").pattern, Pattern::Request);
+    assert!(route("zmq-ask").route.is_request);
 }
 
-/// Of the sixty ways to join a socket and a weida end, ten are legal. `[zmq 17.2] [weida BR-8]`
 #[test]
-fn zmq_17_2_a_side_that_drops_never_meets_one_that_waits() {
+fn each_socket_pattern_pairs_with_one_weida_pattern() {
     let sockets = [
         ("sub", "publish"),
         ("xsub", "publish"),
@@ -278,7 +220,8 @@ publish = [""]
 subscribe = [""]
 "#
             );
-            let found = codes(load_with(&text, &[]));
+            let mut found = codes(load_with(&text, &[]));
+            found.dedup();
             let wanted: &[&str] = match joins == pattern {
                 true => &[],
                 false => &["E048"],
@@ -288,20 +231,42 @@ subscribe = [""]
     }
 }
 
+/// Returns the codes for a route between two sockets, with extra keys in each of the three tables.
+fn codes_with(listener: &str, from: &str, route: &str) -> Vec<&'static str> {
+    let text = format!(
+        "broker = [{{ name = 'feed', url = 'tcp://127.0.0.1:1', pattern = 'sub' }}]
+         acl = [{{ principals = ['anonymous'], subscribe = [''] }}]
+         [[listener]]
+         name = 'out'
+         protocol = 'zmq'
+         bind = 'tcp://127.0.0.1:5555'
+         pattern = 'pub'
+         auth = ['anonymous']
+         {listener}
+         [[route]]
+         name = 'ticks'
+         from = {{ broker = 'feed' {from} }}
+         to = {{ listener = 'out' }}
+         {route}"
+    );
+    codes(load_with(&text, &[]))
+}
+
 #[test]
-fn sockets_that_can_fill_a_peer_use_tcp_keepalive_instead_of_heartbeats() {
-    for (pattern, seconds) in [("pub", 0), ("push", 0), ("sub", 10), ("dealer", 10)] {
-        let text = format!(
-            "broker = [{{ name = 'z', protocol = 'zmq', url = 'tcp://127.0.0.1:1', pattern = '{pattern}' }}]
-             [gateway]\ndata_dir = 'data'"
-        );
-        let (config, _) = load_with(&text, &[]).unwrap();
-        let options = &config.brokers[0].zmq().unwrap().options;
-        assert_eq!(
-            options.heartbeat_ivl,
-            Duration::from_secs(seconds),
-            "{pattern}"
-        );
-        assert_eq!(options.keepalive.enabled, Some(true));
-    }
+fn wildcard_in_a_prefix_is_a_warning() {
+    assert!(codes_with("", ", topic = 'ticks.'", "").is_empty());
+    assert_eq!(codes_with("", ", topic = ['ticks.#']", ""), ["W022"]);
+}
+
+#[test]
+fn route_limit_above_an_explicit_socket_limit_is_reported() {
+    let route = "max_message_bytes = '8MiB'";
+    assert!(codes_with("", "", route).is_empty());
+    assert_eq!(codes_with("max_message_bytes = '1MiB'", "", route).len(), 1);
+}
+
+#[test]
+fn key_of_another_pattern_or_role_is_rejected() {
+    assert_eq!(codes_with("", ", on_error = 'frames'", ""), ["E045"]);
+    assert_eq!(codes_with("zmq.routing_id = 'a'", "", ""), ["E045"]);
 }

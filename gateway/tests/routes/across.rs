@@ -3,10 +3,7 @@
 use weida::TransferMeta;
 use weida_bridge::engine::End;
 use weida_bridge::metrics::RouteState;
-use weida_bridge::{
-    ConnectionState, DropCause, Fabric, FabricError, Outcome, Refusal, Reply, ReservedNames,
-    RouteId,
-};
+use weida_bridge::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
 
 use crate::world::{ANY_PEER, Gate, Peer, eventually, message, within};
 
@@ -61,9 +58,7 @@ async fn source_receives_the_outcome_of_the_destination() {
 async fn sink_is_handed_out_once() {
     let gate = Gate::start(&archive("")).await;
     let _sink = gate.sink("archive");
-    let take = |name| gate.fabric.sink(&RouteId::new(name));
-    assert!(matches!(take("archive"), Err(FabricError::SinkTaken)));
-    assert!(matches!(take("other"), Err(FabricError::UnknownRoute)));
+    assert!(gate.route("archive").ends().sink().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,7 +78,7 @@ async fn reconciled_4_an_unknown_end_is_sent_again() {
 async fn replaced_adapter_does_not_change_the_state_of_its_route() {
     let mut gate = Gate::start(&archive("")).await;
     let old = gate.route("archive");
-    gate.reload(&archive("max_hops = 3"));
+    gate.reload(&archive("max_hops = 3")).await;
     let new = gate.route("archive");
     for end in [End::Source, End::Sink] {
         new.ends().set_state(end, ConnectionState::Connected);
@@ -113,12 +108,12 @@ to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
 "##
     );
     let mut gate = Gate::start(&archive(&routes)).await;
-    // An adapter of another route, and a client that sends nothing more.
-    let (adapter, idle) = (gate.fabric.seam(), gate.fabric.source(&RouteId::new("up")));
-    gate.reload(&archive(ANY_PEER));
-    let listener = gate.fabric.sides()[0].listener.clone();
+    // Components and idle clients may keep the handles of a removed route.
+    let (adapter, idle) = (gate.route("down"), gate.route("up").ends().source());
+    gate.reload(&archive(ANY_PEER)).await;
+    let listener = gate.listener(0).0;
     eventually("a free path", || listener.puller("/down").is_ok()).await;
-    gate.reload(&archive(&routes));
+    gate.reload(&archive(&routes)).await;
 
     let mut queue = gate.sink("down");
     let peer = Peer::new();

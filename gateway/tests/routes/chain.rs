@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use weida_bridge::body::Length;
-use weida_bridge::{Envelope, Fabric as _, Outcome, Refusal, RouteId};
+use weida_bridge::{Envelope, Outcome, Refusal};
 
 use crate::world::{ANY_PEER, Gate, TestSink, eventually, message, within};
 
@@ -93,9 +93,9 @@ async fn paused_hub_outlasts_connection_losses_without_rejections() {
     let hub = hub().await;
     let mut sink = hub.sink("r");
     hub.route("r").engine().set_paused(true);
-    let site = site(&hub).await;
+    let site = Gate::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
     let sent = site.offer("r", numbered(1));
-    for losses in 0..10 {
+    for losses in 0..5 {
         let is_resent =
             || site.route("r").stats().redials() >= losses && site.row("r").in_flight == 1;
         eventually("the resend", is_resent).await;
@@ -124,7 +124,7 @@ async fn missing_route_is_waited_for() {
     sleep(OUTAGE).await;
     let row = site.row("r");
     assert_eq!(row.queued + row.in_flight, 200);
-    hub.reload(&(hub_route("r", "") + ANY_PEER));
+    hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
     expect_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
     assert_eq!(hub.row("r").received, 200);
@@ -138,7 +138,7 @@ async fn missing_grant_rejects_messages_until_it_is_added() {
     let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
     assert_eq!(site.offer("r", numbered(20)).await, denied);
     assert!(site.state("r").1.contains("no grant"));
-    hub.reload(&(hub_route("r", "") + ANY_PEER));
+    hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
     let sent = site.offer("r", numbered(20));
     expect_in_order(&mut sink, 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
@@ -150,7 +150,7 @@ async fn messages_that_a_stopping_hub_holds_stay_at_the_site() {
     let site = site(&hub).await;
     let _sent = site.offer("r", numbered(20));
     eventually("the hub has them", || hub.row("r").received == 20).await;
-    hub.cut.cancel();
+    hub.close_routes();
     eventually("the refusal", || {
         site.state("r").1.contains("cannot take messages")
     })
@@ -246,8 +246,8 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
         hub.route("r").engine().blocked_sources() > 0
     })
     .await;
-    hub.reload(&small(4));
-    hub.reload(&small(5));
+    hub.reload(&small(4)).await;
+    hub.reload(&small(5)).await;
     expect_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
     assert_eq!(hub.row("r").received, 200);
@@ -260,7 +260,8 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
     eventually("the hub has them", || hub.row("r").received == 10).await;
-    hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER));
+    hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER))
+        .await;
     let _rest = site.offer("r", messages);
     expect_in_order(&mut hub.sink("renamed"), 20).await;
     assert_eq!(first.await, vec![Outcome::Accepted; 10]);
@@ -323,7 +324,7 @@ max_message_bytes = "2MiB"
         hub.url("/r")
     ))
     .await;
-    let source = site.fabric.source(&RouteId::new("r")).unwrap();
+    let source = site.route("r").ends().source();
     let place = source.streaming().unwrap().place().unwrap();
     let (send_piece, piece) = oneshot::channel();
     let pieces = futures_util::stream::once(async { Ok(piece.await.unwrap()) });

@@ -161,7 +161,7 @@ async fn gateway_7_3_a_drain_ends_with_every_message_accounted_for() {
     let gate = Gate::start(&push_route(&url, "")).await;
     let ends = gate.offer("up", (0..100).map(|_| message("plant.1", "x")));
     assert_eq!(gate.row("up").queued, 100);
-    gate.cut.cancel();
+    gate.close_routes();
     assert_eq!(ends.await, vec![Outcome::Unavailable; 100]);
     let row = gate.row("up");
     assert_eq!(

@@ -68,11 +68,7 @@ delivery = "at-most-once"
         publisher.url("/feed")
     ))
     .await;
-    let route = publisher.route("up");
-    eventually("the subscription", || {
-        route.publishers()[0].filter_count() == 1
-    })
-    .await;
+    publisher.subscribed(1).await;
     (publisher, subscriber)
 }
 
@@ -98,11 +94,7 @@ async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_
     within("connect", plain.connect(&publisher.url("/feed")))
         .await
         .unwrap();
-    let route = publisher.route("up");
-    eventually("the subscription", || {
-        route.publishers()[0].filter_count() == 2
-    })
-    .await;
+    publisher.subscribed(2).await;
     for (index, sample) in samples().iter().enumerate().rev() {
         let (copies, dropped) = if index == 0 { (2, 0) } else { (1, 1) };
         let outcome = publisher.send("up", sample.1.clone()).await;

@@ -4,7 +4,7 @@ use weida::TransferMeta;
 use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 
-use crate::world::{Gate, Peer, eventually, message, within};
+use crate::world::{Gate, Peer, message, within};
 
 fn routes(grants: &str) -> String {
     format!(
@@ -43,10 +43,7 @@ subscribe = [{subscribe}]
 }
 
 fn refused(gate: &Gate, op: RefusedOp) -> u64 {
-    gate.fabric.sides()[0]
-        .grants
-        .refusals()
-        .of(op, RefusedCause::NotAuthorized)
+    gate.refused(0, op, RefusedCause::NotAuthorized)
 }
 
 /// A subscription without a grant is recorded and its copies declined and counted; the connection lives, and so do the
@@ -64,9 +61,7 @@ async fn s17_14_an_ungranted_subscription_is_recorded_and_its_copies_declined() 
             .unwrap();
         readers.push(reader);
     }
-    let route = gate.route("up");
-    let publisher = &route.publishers()[0];
-    eventually("both subscriptions", || publisher.subscriber_count() == 2).await;
+    gate.subscribed(2).await;
     for number in 0..10_u8 {
         let sent = gate.send("up", message("plant.1", vec![number])).await;
         assert_eq!(
@@ -81,7 +76,7 @@ async fn s17_14_an_ungranted_subscription_is_recorded_and_its_copies_declined() 
         let copy = within("a copy", readers[0].recv()).await.unwrap();
         assert_eq!(copy.collect(9).await.unwrap(), [number]);
     }
-    assert_eq!(publisher.dropped_on("plant.1").unwrap().declined, 10);
+    assert_eq!(gate.route("up").topic_drops()[0].declined, 10);
     assert_eq!(refused(&gate, RefusedOp::Subscribe), 1);
     // The stranger's connection is open, and it hears nothing.
     assert_eq!(readers[1].peer_count(), 1);

@@ -47,10 +47,7 @@ async fn gateway_2_3_publish_reaches_weida_subscribers() {
         .await
         .unwrap();
     let route = gate.route("up");
-    eventually("the subscription", || {
-        route.publishers()[0].subscriber_count() == 1
-    })
-    .await;
+    eventually("the subscription", || route.has_subscribers()).await;
 
     let mut with_meta = message("plant.7.temp", "21.5");
     with_meta.content_type = Some("text/plain".into());
@@ -112,10 +109,7 @@ async fn s8_31_a_foreign_id_never_becomes_the_peer() {
         .await
         .unwrap();
     let route = gate.route("up");
-    eventually("the subscription", || {
-        route.publishers()[0].subscriber_count() == 1
-    })
-    .await;
+    eventually("the subscription", || route.has_subscribers()).await;
     let mut forged = message("plant.1", "x");
     // Text shaped like another peer's fingerprint.
     let session = weida_bridge::SessionRef {

@@ -157,10 +157,9 @@ publish = ["*"]
     };
     // So short that it may be on its way before the refusal comes back.
     let _heard: Result<(), weida::Error> = push(1025).await;
-    let refusals = gate.fabric.sides()[1].grants.refusals();
     eventually("the refusal", || {
         use weida_bridge::metrics::{RefusedCause, RefusedOp};
-        refusals.of(RefusedOp::Publish, RefusedCause::TooLarge) == 1
+        gate.refused(1, RefusedOp::Publish, RefusedCause::TooLarge) == 1
     })
     .await;
     push(1024).await.unwrap();
@@ -204,7 +203,7 @@ async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
     })
     .await;
 
-    let listener = &gate.fabric.sides()[1].listener;
+    let listener = gate.listener(1).0;
     let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), peer.identity.clone());
     let binding = binding.await.unwrap();
     let stranger = peer.runtime.pusher(weida::Trust::by_address());

@@ -269,8 +269,11 @@ async fn d4a_a_transfer_that_is_not_allowed_ends_its_report() {
     let pushing = Pushing::granted(&grants).await;
     let refused = pushing.push(Some("cmd.7"), b"now").await;
     assert_eq!(last_word(refused).await, []);
-    let refusals = pushing.gate.fabric.sides()[0].grants.refusals();
-    let refused = || refusals.of(RefusedOp::Publish, RefusedCause::NotAuthorized);
+    let refused = || {
+        pushing
+            .gate
+            .refused(0, RefusedOp::Publish, RefusedCause::NotAuthorized)
+    };
     eventually("the count", || refused() == 1).await;
     assert_eq!(pushing.gate.row("down").received, 0);
 }

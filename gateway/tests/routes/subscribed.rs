@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use weida::{Admission, Limits, Runtime, RuntimeConfig};
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{DropCause, Outcome};
-use weida_gateway::config::{Input, load};
+use weida_gateway::config::load;
 
-use crate::world::{Gate, Peer, eventually, quick, within};
+use crate::world::{Gate, Peer, eventually, input, quick, within};
 
 fn route(name: &str, url: &str, filter: &str) -> String {
     format!(
@@ -126,15 +126,10 @@ fn s17_35_the_257th_filter_of_an_address_is_refused_by_the_check() {
              bind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\n[admin]\nbind = \"127.0.0.1:0\"\n{routes}"
         );
         std::fs::write(&file, text).unwrap();
-        let input = Input {
-            file,
-            environment: Vec::new(),
-            allow_overcommit: true,
-        };
-        let report = match load(&input) {
+        let report = match load(&input(file)) {
             Ok((_, report)) | Err(report) => report,
         };
-        let found = report.findings().iter().filter(|it| it.code == "E043");
+        let found = report.iter().filter(|found| found.code == "E043");
         found.count()
     };
     assert_eq!((codes(256), codes(257), codes(300)), (0, 1, 1));

@@ -1,28 +1,34 @@
 //! Two weida runtimes and a gateway between the test and one of them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tempfile::TempDir;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{
     Binding, ClientTls, ClientTrust, Identity, Limits, Listener, ReconnectPolicy, Runtime,
     RuntimeConfig, ServerTls, Trust,
 };
-use weida_bridge::metrics::RouteState;
+use weida_bridge::adapter::Process;
+use weida_bridge::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
 use weida_bridge::{
-    Completer, ConnectionState, Counters, DeliveryId, Envelope, Fabric, GatewayId, Outcome,
-    RouteId, Scope, SessionRef, SinkHandle, Topic,
+    Completer, ConnectionState, Counters, DeliveryId, Envelope, GatewayId, Outcome, SessionRef,
+    SinkHandle, Topic,
 };
 use weida_core::Fingerprint;
 use weida_gateway::config::{Config, Input, load};
-use weida_gateway::fabric::{CAPABILITY, GatewayFabric};
-use weida_gateway::route::RouteHandle;
+use weida_gateway::process::identity;
+use weida_gateway::topology::route::RouteHandle;
+use weida_gateway::topology::state::State;
+use weida_gateway::topology::{PrepareError, Prepared, Topology, TopologyContext};
+use weida_gateway::weida::Inspector;
 use weida_mqtt::MQTT;
 use weida_testkit::free_port;
 
@@ -107,22 +113,18 @@ impl Peer {
     }
 }
 
-/// A running gateway without adapters: the test is the adapter.
+/// A topology that runs only the weida component. The test takes the place of the others.
 pub(crate) struct Gate {
-    pub(crate) fabric: Arc<GatewayFabric>,
+    topology: Topology,
+    process: Arc<Process>,
+    shown: Arc<State>,
     pub(crate) key: Fingerprint,
     pub(crate) address: SocketAddr,
-    addresses: Vec<SocketAddr>,
-    sources: Scope,
-    dials: Scope,
-    _runtime: Runtime,
-    pub(crate) cut: CancellationToken,
-    bindings: Vec<Binding>,
     folder: TempDir,
 }
 
 /// Checks a configuration: the tables given, beside listeners, a grant for MQTT and what else every file needs.
-pub(crate) fn configure(folder: &Path, tables: &str) -> Config {
+pub(crate) fn configure(folder: &Path, tables: &str) -> Arc<Config> {
     let file = folder.join("gateway.toml");
     let text = format!(
         r#"
@@ -144,55 +146,98 @@ bind = "127.0.0.1:0"
         data = folder.join("data").display(),
     );
     std::fs::write(&file, text).unwrap();
-    let input = Input {
+    let (mut config, _warnings) =
+        load(&input(file)).unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+    config
+        .components
+        .retain(|spec| spec.adapter.protocol == "weida");
+    Arc::new(config)
+}
+
+pub(crate) fn input(file: PathBuf) -> Input {
+    Input {
         file,
         environment: Vec::new(),
         allow_overcommit: true,
-    };
-    match load(&input) {
-        Ok((config, _warnings)) => config,
-        Err(report) => panic!("refused: {:#?}", report.findings()),
+        adapters: weida_gateway::registry::adapters(),
     }
 }
 
 impl Gate {
-    /// Starts a gateway with these `[[route]]` and `[[grant]]` tables.
+    /// Starts a gateway with these `[[route]]` and `[[acl]]` tables.
     pub(crate) async fn start(tables: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let config = configure(folder.path(), tables);
-        let identity = Identity::generate().unwrap();
-        let key = identity.fingerprint().unwrap();
-        let runtime = Runtime::new(RuntimeConfig {
-            private_capability: Some(CAPABILITY),
-            ..quick()
-        })
-        .unwrap();
-        let tls = ClientTls::new(Trust::by_address()).with_identity(identity.clone());
-        let cut = CancellationToken::new();
-        let own = GatewayId(key.as_bytes()[..8].try_into().unwrap());
-        let fabric = GatewayFabric::build(&config, &runtime, &tls, own, &cut, None).unwrap();
-        let parent = CancellationToken::new();
-        let mut sources = Scope::new(&parent, Duration::from_secs(5));
-        let mut dials = Scope::new(&parent, Duration::from_secs(5));
-        fabric.start(&mut sources, &mut dials);
-        let mut bindings = Vec::new();
-        for side in fabric.sides() {
-            let tls = ServerTls::new(identity.clone()).require_client(ClientTrust::AnyKey);
-            let address = SocketAddr::from(([127, 0, 0, 1], 0));
-            bindings.push(side.listener.bind_quic(address, tls).await.unwrap());
-        }
-        Self {
-            fabric,
+        let key = identity::create(&config.settings.identity.key_file).unwrap();
+        let process = Arc::new(Process {
+            gateway_id: GatewayId(key.as_bytes()[..8].try_into().unwrap()),
+            ..Process::default()
+        });
+        let shown = State::new("test".into(), key, MetricsScope::default());
+        let cx = TopologyContext {
+            process: Arc::clone(&process),
+            state: Arc::clone(&shown),
+            kept: None,
+            tracer: Arc::default(),
+            inherited: BTreeMap::new(),
+            failed: CancellationToken::new(),
+        };
+        let mut gate = Self {
+            topology: Topology::new(&config, cx),
+            process,
+            shown,
             key,
-            address: bindings[0].local_addr(),
-            addresses: bindings.iter().map(Binding::local_addr).collect(),
-            sources,
-            dials,
-            _runtime: runtime,
-            cut,
-            bindings,
+            address: SocketAddr::from(([127, 0, 0, 1], 0)),
             folder,
-        }
+        };
+        let mut prepared = gate.prepare(tables).await.unwrap();
+        prepared.open().await.unwrap();
+        gate.topology.commit(prepared).await;
+        gate.address = gate.listener(0).1.local_addr();
+        gate
+    }
+
+    /// Returns the paths and the socket of the weida listener with this index.
+    pub(crate) fn listener(&self, index: usize) -> (Listener, Arc<Binding>) {
+        self.process.shared::<Inspector>().listeners().remove(index)
+    }
+
+    /// Returns how often a listener has refused an operation.
+    pub(crate) fn refused(&self, listener: usize, op: RefusedOp, cause: RefusedCause) -> u64 {
+        let bound = self.shown.bound();
+        let name = &bound[listener].name;
+        let labels = [
+            ("listener", &**name),
+            ("op", op.as_str()),
+            ("cause", cause.as_str()),
+        ];
+        self.shown
+            .metrics()
+            .value(&LISTENER_REFUSED, &labels)
+            .unwrap() as u64
+    }
+
+    /// Waits until the peers have this many subscriptions at the gateway.
+    pub(crate) async fn subscribed(&self, count: usize) {
+        eventually("the subscriptions", || {
+            let connections = self.shown.peers().connections();
+            let incoming = connections
+                .iter()
+                .filter(|connection| !connection.is_dialled);
+            incoming
+                .map(|connection| connection.subscriptions)
+                .sum::<usize>()
+                == count
+        })
+        .await;
+    }
+
+    /// Closes all routes, as the end of a shutdown does.
+    pub(crate) fn close_routes(&self) {
+        self.shown
+            .routes()
+            .iter()
+            .for_each(|route| route.engine().close());
     }
 
     /// URL of one of the gateway's own paths.
@@ -202,11 +247,15 @@ impl Gate {
 
     /// The same on the weida listener of that number.
     pub(crate) fn url_at(&self, listener: usize, path: &str) -> String {
-        format!("weida://{}@{}{path}", self.key, self.addresses[listener])
+        format!(
+            "weida://{}@{}{path}",
+            self.key,
+            self.listener(listener).1.local_addr()
+        )
     }
 
     pub(crate) fn route(&self, name: &str) -> Arc<RouteHandle> {
-        let routes = self.fabric.routes();
+        let routes = self.shown.routes();
         let found = routes.iter().find(|route| route.id().as_str() == name);
         Arc::clone(found.unwrap())
     }
@@ -221,23 +270,31 @@ impl Gate {
         (state, reason.unwrap_or_default().into_owned())
     }
 
-    /// Replaces the `[[route]]` and `[[grant]]` tables.
-    pub(crate) fn reload(&mut self, tables: &str) {
-        let next = configure(self.folder.path(), tables);
-        let draft = self.fabric.prepare(&next, &self.fabric.others(&next));
-        draft
+    /// Runs the first phase of a reload to these `[[route]]` and `[[acl]]` tables.
+    pub(crate) async fn prepare(&self, tables: &str) -> Result<Prepared, PrepareError> {
+        let (planner, config) = (
+            self.topology.planner(),
+            configure(self.folder.path(), tables),
+        );
+        spawn_blocking(move || planner.prepare(&config))
+            .await
             .unwrap()
-            .commit(&next, &mut self.sources, &mut self.dials);
+    }
+
+    /// Replaces the `[[route]]` and `[[acl]]` tables.
+    pub(crate) async fn reload(&mut self, tables: &str) {
+        let prepared = self.prepare(tables).await.unwrap();
+        self.topology.commit(prepared).await;
     }
 
     /// Closes the connections that a peer has opened.
     pub(crate) fn disconnect(&self, peer: Fingerprint) {
-        self.bindings[0].disconnect(peer);
+        self.listener(0).1.disconnect(peer);
     }
 
     /// Takes the place of a route's destination adapter.
     pub(crate) fn sink(&self, name: &str) -> TestSink {
-        let sink = self.fabric.sink(&RouteId::new(name)).unwrap();
+        let sink = self.route(name).ends().sink().unwrap();
         sink.set_state(ConnectionState::Connected);
         TestSink(sink)
     }
@@ -254,7 +311,7 @@ impl Gate {
         name: &str,
         messages: I,
     ) -> impl Future<Output = Vec<Outcome>> + use<I> {
-        let mut source = self.fabric.source(&RouteId::new(name)).unwrap();
+        let mut source = self.route(name).ends().source();
         for (tag, message) in (0..).zip(messages) {
             source.push(Some(tag), message);
         }

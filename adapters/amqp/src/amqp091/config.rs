@@ -1,283 +1,282 @@
-//! What the connector is told: brokers and the routes on them, with every default and its reason. [amqp 18]
+//! The configuration tables of an AMQP 0-9-1 broker and its route ends.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
-use std::time::Duration;
 
-pub use weida_bridge::Reconnect;
-use weida_bridge::Route;
-use zeroize::Zeroizing;
+use schemars::JsonSchema;
+use serde::de::{self, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::config::{Count, HOUR, KIB, MIB, OneOrMany, SECOND, Size, Time, invalid};
 
-use super::addr::BrokerAddr;
-use super::topology::Topology;
+use crate::Durability;
 
-/// Everything one connector dials.
-#[derive(Debug, Clone, Default)]
-pub struct ConnectorConfig {
-    /// The brokers; names are unique.
-    pub brokers: Vec<Broker>,
-    /// Routes from a queue to weida.
-    pub sources: Vec<QueueSource>,
-    /// Routes from weida to an exchange.
-    pub sinks: Vec<ExchangeSink>,
-    /// How long `run` may finish what is on its way after its stop was cancelled.
-    pub drain_timeout: Duration,
+/// An AMQP 0-9-1 broker.
+pub type Broker = crate::Broker<AmqpOptions>;
+
+/// The keys that an AMQP 0-9-1 broker adds to `[[broker]]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BrokerOptions {
+    /// Settings of the AMQP 0-9-1 connections.
+    pub amqp: AmqpOptions,
 }
 
-/// One existing broker. Start from [`Broker::new`] and change fields.
-///
-/// It is dialled up to twice: once to read queues and once to publish, because a broker that is short of memory or disk stops
-/// reading connections that publish, acknowledgements included. [amqp 9]
-#[derive(Debug, Clone)]
-pub struct Broker {
-    /// Name in logs, metrics and routes.
-    pub name: Box<str>,
-    /// Where it is; several are tried in turn.
-    pub addrs: Vec<BrokerAddr>,
-    /// How we log in. Default [`Mechanism::Plain`]; never negotiated down.
+/// Settings of the AMQP 0-9-1 connections.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct AmqpOptions {
+    /// The SASL mechanism. Without `username`, the gateway logs in as `guest`.
     pub mechanism: Mechanism,
-    /// Login; `guest` where there is none, as brokers expect.
-    pub user_name: Box<str>,
-    /// Its secret.
-    pub password: Secret,
-    /// Sends the password without TLS off loopback. Default false.
-    pub allow_plaintext_password: bool,
-    /// Files for `amqps` addresses; read at every dial, so a new certificate counts from the next one on.
-    pub tls: BrokerTls,
-    /// From the first packet to an open connection, TLS included. Default 10 s.
-    pub connect_timeout: Duration,
-    /// Waits between two attempts.
-    pub reconnect: Reconnect,
-    /// Two of them without a word from the broker end the connection. Default 10 s.
-    pub heartbeat: Duration,
-    /// What the broker's own tools call us. Default `weida-gateway`.
-    pub connection_name: Box<str>,
-    /// Largest frame. Default 128 KiB.
-    pub frame_max: u32,
-    /// Channels of one connection. Default 64: one per route and direction, and one for what routes publish beside.
-    pub channel_max: u16,
+    /// The heartbeat interval. The connection is closed after two intervals of silence.
+    #[default(Time::new(10 * SECOND))]
+    pub heartbeat: Time<SECOND, HOUR>,
+    /// The name that the broker shows for the connections. The default is `gateway.name`.
+    pub connection_name: Option<String>,
+    /// Writes `username` into the `user-id` property of each message.
+    pub set_user_id: bool,
+    /// Forwards `CC` and `BCC` headers, which let a sender add routing keys.
+    pub allow_cc: bool,
+    /// The largest frame. The headers of a message must fit into one.
+    #[default(Size::new(128 * KIB))]
+    pub frame_max: Size<{ 4 * KIB }, { 16 * MIB }>,
+    /// The most channels of one connection. The default is enough for the broker's routes.
+    pub channel_max: Option<Count<2, 65_535>>,
 }
 
-impl Broker {
-    /// A broker with the specification's defaults.
-    #[must_use]
-    pub fn new(name: &str, addr: BrokerAddr) -> Self {
-        Self {
-            name: name.into(),
-            addrs: vec![addr],
-            mechanism: Mechanism::Plain,
-            user_name: "guest".into(),
-            password: Secret::value("guest"),
-            allow_plaintext_password: false,
-            tls: BrokerTls::default(),
-            connect_timeout: Duration::from_secs(10),
-            reconnect: Reconnect::default(),
-            heartbeat: Duration::from_secs(10),
-            connection_name: "weida-gateway".into(),
-            frame_max: 128 << 10,
-            channel_max: 64,
-        }
-    }
-}
-
-/// How we log in at a broker. [amqp 11]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A SASL mechanism of AMQP 0-9-1.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
 pub enum Mechanism {
-    /// Login and password.
+    /// A user name and password.
+    #[default]
     Plain,
-    /// The same in RabbitMQ's older form.
+    /// A user name and password, in RabbitMQ's older encoding.
     AmqPlain,
-    /// Our TLS client certificate.
+    /// The client certificate in `tls`.
     External,
 }
 
-/// Where a secret stands. It is read at every dial, so a new one counts from the next connection on; `Debug` shows nothing.
-#[derive(Clone)]
-pub enum Secret {
-    /// The secret itself.
-    Value(Zeroizing<Box<str>>),
-    /// A file that holds nothing else; one line end after it is cut off.
-    File(PathBuf),
-}
-
-impl Secret {
-    /// The secret itself.
-    #[must_use]
-    pub fn value(text: &str) -> Self {
-        Self::Value(Zeroizing::new(text.into()))
-    }
-
-    pub(crate) fn read(&self) -> io::Result<Zeroizing<Box<str>>> {
-        match self {
-            Self::Value(secret) => Ok(secret.clone()),
-            Self::File(path) => {
-                let mode = std::fs::metadata(path)?.permissions().mode();
-                // Container engines mount theirs readable for everybody in the container, where nobody else is.
-                let forbidden = match path.starts_with("/run/secrets") {
-                    true => 0o002,
-                    false => 0o007,
-                };
-                if mode & forbidden != 0 {
-                    let why = "the password file is accessible to all users; restrict it with chmod o-rwx";
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
-                }
-                let text = Zeroizing::new(std::fs::read_to_string(path)?);
-                let text = text.strip_suffix('\n').unwrap_or(&text);
-                Ok(Zeroizing::new(
-                    text.strip_suffix('\r').unwrap_or(text).into(),
-                ))
-            }
-        }
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
-    }
-}
-
-/// TLS toward a broker.
-#[derive(Debug, Clone, Default)]
-pub struct BrokerTls {
-    /// PEM anchors; without it those of the system.
-    pub ca_file: Option<PathBuf>,
-    /// PEM chain that we show, with `key_file`.
-    pub cert_file: Option<PathBuf>,
-    /// PEM key of that chain.
-    pub key_file: Option<PathBuf>,
-    /// Name that the certificate must have; by default the host of the address.
-    pub server_name: Option<Box<str>>,
-}
-
-/// A route from a queue to weida.
-#[derive(Debug, Clone)]
-pub struct QueueSource {
-    /// The half every adapter shares.
-    pub route: Route,
-    /// Name of the broker.
-    pub broker: Box<str>,
-    /// The queue that is read. Empty: the first one of `topology`, under whatever name the broker gave it.
-    pub queue: Box<str>,
-    /// What has to be there first. Default: the queue is checked, nothing is made.
-    pub topology: Topology,
-    /// Deliveries that may be unsettled: the route's whole window. Default 128.
-    pub prefetch: u16,
-    /// Where reading a stream begins; only for streams, which keep no position for us.
+/// `from` at an AMQP 0-9-1 broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SourceConfig {
+    /// The queue to consume. It is declared as durable if it does not exist. With `exchange`, the
+    /// default is `weida-ID.ROUTE`, with the ID of the gateway's key and the route's name.
+    pub queue: Option<String>,
+    /// An existing exchange to bind the queue to, such as `"amq.topic"`.
+    pub exchange: Option<String>,
+    /// The binding keys for `exchange`: `*` matches one word and `#` any number. The default is
+    /// `"#"`.
+    pub topic: OneOrMany<String>,
+    /// The most unacknowledged deliveries.
+    #[default(Count::new(128))]
+    pub prefetch: Count<1, 65_535>,
+    /// The properties to declare the queue with.
+    pub declare: Option<Queue>,
+    /// What the gateway does about the queue when it connects. The default is `declare` with a
+    /// `declare` table, `passive` with only `stream_offset`, and otherwise `if-missing`.
+    pub topology: Option<TopologyMode>,
+    /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset.
     pub stream_offset: Option<StreamOffset>,
 }
 
-impl QueueSource {
-    /// A route with the specification's defaults.
-    #[must_use]
-    pub fn new(route: Route, broker: &str, queue: &str) -> Self {
-        Self {
-            route,
-            broker: broker.into(),
-            queue: queue.into(),
-            topology: Topology::Passive,
-            prefetch: 128,
-            stream_offset: None,
-        }
-    }
-}
-
-/// Where reading a stream begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamOffset {
-    /// With the oldest message that is left.
-    First,
-    /// With the newest chunk.
-    Last,
-    /// With what comes from now on.
-    Next,
-    /// With this message.
-    At(u64),
-}
-
-/// A route from weida to an exchange.
-#[derive(Debug, Clone)]
-pub struct ExchangeSink {
-    /// The half every adapter shares; its `topic` template makes the routing key.
-    pub route: Route,
-    /// Name of the broker.
-    pub broker: Box<str>,
-    /// The exchange; empty is the default exchange, whose routing keys are names of queues.
-    pub exchange: Box<str>,
-    /// What has to be there first. Default: the exchange is checked, nothing is made.
-    pub topology: Topology,
-    /// The broker writes messages down. Default true.
+/// `to` at an AMQP 0-9-1 broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SinkConfig {
+    /// The queue to publish to, instead of `exchange`. It is declared as durable if it does not
+    /// exist. The header `x-weida-topic` carries each message's topic.
+    pub queue: Option<String>,
+    /// The exchange to publish to. `""` is the default exchange, whose routing keys name queues.
+    pub exchange: Option<String>,
+    /// The template for the routing key. The default is `"{topic}"`.
+    pub topic: Option<String>,
+    /// The properties to declare the exchange or the queue with.
+    pub declare: Option<Exchange>,
+    /// A durable queue to declare and to bind to the exchange.
+    pub bind: Option<QueueBinding>,
+    /// What the gateway does about the destination when it connects. The default is `declare` with
+    /// a `declare` or `bind` table, `if-missing` with `queue`, and otherwise `passive`.
+    pub topology: Option<TopologyMode>,
+    /// Whether the broker writes messages to disk.
+    #[default(true)]
     pub persistent: bool,
-    /// A message that no queue takes is a failure. Default true.
+    /// Whether a message that reaches no queue is a failure. Otherwise the broker discards it.
+    #[default(true)]
     pub mandatory: bool,
-    /// Messages without the broker's confirmation. Default 256.
-    pub in_flight: u16,
-    /// What the operator says of the queues behind the exchange: confirmed messages are on stable storage. Default false.
-    pub stored: bool,
-    /// Writes our login into `user-id`. Default false.
-    pub set_user_id: bool,
-    /// Lets `CC` and `BCC` of weida peers through, which add routing keys. Default false.
-    pub allow_cc: bool,
-    /// Reply routes: how the answer is found.
-    pub reply: ReplyVia,
+    /// What a publisher confirm means. The default is `stored` for a durable queue with
+    /// `topology = "declare"`, and otherwise `accepted`.
+    pub sink_durability: Option<Durability>,
+    /// Makes the route carry requests, and selects how replies return. The default is `direct`.
+    pub reply: Option<ReplyMode>,
+    /// An existing queue for replies that only this route reads, instead of `reply`.
+    pub reply_queue: Option<String>,
 }
 
-impl ExchangeSink {
-    /// A route with the specification's defaults.
-    #[must_use]
-    pub fn new(route: Route, broker: &str, exchange: &str) -> Self {
-        Self {
-            route,
-            broker: broker.into(),
-            exchange: exchange.into(),
-            topology: Topology::Passive,
-            persistent: true,
-            mandatory: true,
-            in_flight: 256,
-            stored: false,
-            set_user_id: false,
-            allow_cc: false,
-            reply: ReplyVia::Direct,
-        }
-    }
+/// What a route does about its queue or exchange. Nothing is ever changed or deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TopologyMode {
+    /// Declares it unless it exists, and uses an existing one as it is.
+    IfMissing,
+    /// Declares it, which fails if it exists with other properties.
+    Declare,
+    /// Only checks that it exists.
+    Passive,
+    /// Does nothing.
+    Off,
 }
 
-/// How the answer of a 0-9-1 responder comes back. [amqp 7]
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplyVia {
-    /// RabbitMQ's direct reply-to: no queue at all.
+/// How the reply to a request returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplyMode {
+    /// Through RabbitMQ's direct reply-to.
     Direct,
-    /// A queue of this connection, gone with it.
+    /// Through an exclusive queue of the connection.
     Exclusive,
-    /// This queue, which nobody else reads.
-    Queue(Box<str>),
-    /// None: the requester hears an empty reply as soon as the broker has the request.
+    /// Not at all. The requester gets an empty reply once the broker has confirmed the request.
     None,
 }
 
-#[cfg(test)]
-mod tests {
-    use std::fs::Permissions;
+/// The properties of a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Queue {
+    /// The name. If it is empty, the broker chooses one for each connection.
+    #[serde(skip)]
+    pub name: Box<str>,
+    /// The queue type.
+    #[serde(rename = "type")]
+    pub kind: QueueKind,
+    /// Whether the queue survives a restart of the broker.
+    #[default(true)]
+    pub durable: bool,
+    /// Whether the queue belongs to the gateway's connection and is deleted with it.
+    pub exclusive: bool,
+    /// Whether the queue is deleted with its last consumer.
+    pub auto_delete: bool,
+    /// The exchange for rejected and expired messages.
+    pub dead_letter_exchange: Option<String>,
+    /// Their routing key at that exchange. The default is their own.
+    pub dead_letter_routing_key: Option<String>,
+    /// Further arguments, such as `x-max-length`.
+    pub arguments: BTreeMap<String, Argument>,
+}
 
-    use super::*;
+/// The type of a RabbitMQ queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum QueueKind {
+    /// A queue on one node, unless the virtual host has another default type.
+    #[default]
+    Classic,
+    /// A replicated queue.
+    Quorum,
+    /// A log that consumers read without removing messages.
+    Stream,
+}
 
-    /// A secret is read anew each time, without the line end that editors add, and never shown; one that everybody may read is none.
-    #[test]
-    fn amqp_11_secrets_are_read_at_every_dial() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("secret");
-        let secret = Secret::File(path.clone());
-        for (text, expected) in [("one\n", "one"), ("two\r\n", "two"), (" three", " three")] {
-            std::fs::write(&path, text).unwrap();
-            let may = |mode| std::fs::set_permissions(&path, Permissions::from_mode(mode));
-            may(0o644).unwrap();
-            let refused = secret.read().unwrap_err();
-            assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
-            may(0o600).unwrap();
-            assert_eq!(&**secret.read().unwrap(), expected);
+/// The properties of an exchange, or of the queue that a route publishes to.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Exchange {
+    /// The name.
+    #[serde(skip)]
+    pub name: Box<str>,
+    /// For an exchange `topic` (the default), `direct`, `fanout`, `headers` or a plugin's type. For
+    /// a queue `classic` (the default), `quorum` or `stream`.
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    /// Whether it survives a restart of the broker.
+    #[default(true)]
+    pub durable: bool,
+    /// Whether it is deleted with its last binding or consumer.
+    pub auto_delete: bool,
+    /// The exchange for messages that match no binding.
+    pub alternate_exchange: Option<String>,
+    /// Further arguments.
+    pub arguments: BTreeMap<String, Argument>,
+}
+
+/// A queue that is bound to the destination exchange.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct QueueBinding {
+    /// The queue's name.
+    pub queue: String,
+    /// The binding keys. The default is `"#"`.
+    #[serde(default)]
+    pub key: OneOrMany<String>,
+}
+
+/// A string, an integer or a boolean.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(untagged)]
+pub enum Argument {
+    /// A string.
+    Text(String),
+    /// An integer.
+    Integer(i64),
+    /// A boolean.
+    Bool(bool),
+}
+
+impl<'de> Deserialize<'de> for Argument {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Scalar;
+
+        impl Visitor<'_> for Scalar {
+            type Value = Argument;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string, an integer or a boolean")
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Argument, E> {
+                Ok(Argument::Text(text.to_owned()))
+            }
+
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Argument, E> {
+                Ok(Argument::Integer(number))
+            }
+
+            fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Argument, E> {
+                Ok(Argument::Bool(flag))
+            }
         }
-        assert_eq!(format!("{:?}", Secret::value("hunter2")), "Secret");
+
+        deserializer.deserialize_any(Scalar)
+    }
+}
+
+/// The first message to read from a stream queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
+#[schemars(rename_all = "kebab-case")]
+pub enum StreamOffset {
+    /// The oldest message.
+    First,
+    /// The start of the newest chunk.
+    Last,
+    /// The next message that is published.
+    Next,
+    /// The message at this offset.
+    #[schemars(untagged)]
+    At(u64),
+}
+
+impl<'de> Deserialize<'de> for StreamOffset {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match Argument::deserialize(deserializer)? {
+            Argument::Text(word) if word == "first" => Ok(Self::First),
+            Argument::Text(word) if word == "last" => Ok(Self::Last),
+            Argument::Text(word) if word == "next" => Ok(Self::Next),
+            Argument::Integer(offset @ 0..) => Ok(Self::At(offset.unsigned_abs())),
+            _ => Err(invalid(
+                "E008",
+                "`$KEY` is not a position in a stream",
+                "write \"first\", \"last\", \"next\", or an offset of 0 or more",
+            )),
+        }
     }
 }

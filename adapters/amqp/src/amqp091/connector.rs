@@ -1,175 +1,148 @@
-//! The connector's public face: make, run.
+//! Starts and stops the connections and routes of one broker.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, error_span};
-use weida_bridge::{Fabric, FabricError, Scope};
+use weida_bridge::config::Count;
+use weida_bridge::{ComponentContext, FabricError, Scope};
 
-use super::check::{ConfigError, Refused};
-use super::config::{Broker, ConnectorConfig, QueueSource};
+use super::config::Broker;
+use super::ends::{ExchangeSink, QueueSource};
 use super::link::{Link, LinkState};
-use super::metrics::BrokerMetrics;
-use super::peer::session;
 use crate::bridge::{SidePublisher, Sink, Source};
 use crate::error::RunError;
+use crate::metrics::BrokerMetrics;
 
-/// The client of existing brokers over AMQP 0-9-1, ready to dial.
+/// How long closing the connections may take.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The smallest derived `channel_max`.
+const MIN_CHANNELS: usize = 64;
+
+/// A broker and its routes.
+#[derive(Debug, Clone)]
+pub struct ConnectorConfig {
+    /// The broker.
+    pub broker: Broker,
+    /// The routes that consume from it.
+    pub sources: Vec<QueueSource>,
+    /// The routes that publish to it.
+    pub sinks: Vec<ExchangeSink>,
+    /// How long messages in flight may take to finish on shutdown.
+    pub drain_timeout: Duration,
+}
+
+impl ConnectorConfig {
+    /// Returns the number of routes that publish, including those that only publish replies.
+    fn publishers(&self) -> usize {
+        let repliers = self.sources.iter().filter(|source| source.route.is_request);
+        self.sinks.len() + repliers.count()
+    }
+
+    /// Returns the number of channels that the routes keep open on the busier connection.
+    pub(super) fn channels(&self) -> usize {
+        self.sources.len().max(self.publishers())
+    }
+}
+
+/// The client of one AMQP 0-9-1 broker.
 ///
-/// ```no_run
-/// use std::sync::Arc;
-/// use tokio_util::sync::CancellationToken;
-/// use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig};
-/// use weida_bridge::Fabric;
-///
-/// # async fn demo(fabric: Arc<dyn Fabric>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
-/// let rabbit = Broker::new("rabbit", "amqp://127.0.0.1".parse()?);
-/// let config = ConnectorConfig { brokers: vec![rabbit], ..ConnectorConfig::default() };
-/// Connector::new(config, fabric)?.run(stop).await?;
-/// # Ok(()) }
-/// ```
+/// Consumers and publishers use separate connections. A broker that is short of memory or disk
+/// stops reading from a connection that publishes, which would also hold up acknowledgements.
 pub struct Connector {
     links: Vec<Link>,
     sources: Vec<Source>,
     sinks: Vec<Sink>,
-    metrics: Vec<(Arc<str>, Arc<BrokerMetrics>)>,
+    metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
 
 impl Connector {
-    /// Checks everything and opens nothing.
+    /// Takes the route ends from `cx`. Nothing connects until [`run`](Self::run).
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with every reason found.
-    pub fn new(config: ConnectorConfig, fabric: Arc<dyn Fabric>) -> Result<Self, ConfigError> {
-        config.check()?;
-        let mut made = Self {
-            links: Vec::new(),
-            sources: Vec::new(),
-            sinks: Vec::new(),
-            metrics: Vec::new(),
-            drain: config.drain_timeout,
+    /// Fails if `cx` lacks one of the route ends.
+    pub fn new(mut config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, FabricError> {
+        // A route may have a second channel open while it declares a queue.
+        let channels = (2 * config.channels()).clamp(MIN_CHANNELS, u16::MAX.into());
+        config
+            .broker
+            .amqp
+            .channel_max
+            .get_or_insert_with(|| Count::new(channels as u64));
+        let publishers = config.publishers();
+        let broker = Arc::new(config.broker);
+        let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
+        let link = |purpose| Link {
+            broker: Arc::clone(&broker),
+            metrics: Arc::clone(&metrics),
+            state: watch::Sender::new(LinkState::START),
+            purpose,
         };
-        let mut refused = Vec::new();
-        for broker in &config.brokers {
-            made.add(broker, &config, &fabric, &mut refused);
+        let (reading, writing) = (link("reads"), link("writes"));
+        let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session());
+        for source in config.sources {
+            let replies = Arc::new(SidePublisher::new(writing.subscribe()));
+            let (state, origin) = (reading.subscribe(), Arc::clone(&origin));
+            sources.push(Source::new(source, cx, &metrics, state, replies, origin)?);
         }
-        match refused.is_empty() {
-            true => Ok(made),
-            false => Err(ConfigError { refused }),
-        }
-    }
-
-    fn add(
-        &mut self,
-        broker: &Broker,
-        config: &ConnectorConfig,
-        fabric: &Arc<dyn Fabric>,
-        refused: &mut Vec<Refused>,
-    ) {
-        let sources = config.sources.iter().filter(|it| it.broker == broker.name);
-        let sources: Vec<&QueueSource> = sources.collect();
-        let sinks = config.sinks.iter().filter(|it| it.broker == broker.name);
-        let sinks: Vec<_> = sinks.collect();
-        let writers = sinks.len() + sources.iter().filter(|it| it.route.is_request).count();
-        let writes = writers > 0;
-        // Without a route there is one connection all the same, so that the state of the broker is known.
-        let reads = !sources.is_empty() || !writes;
-        let metrics = BrokerMetrics::new(usize::from(reads) + usize::from(writes), Instant::now());
-        let metrics = Arc::new(metrics);
-        let shared = Arc::new(broker.clone());
-        let mut link = |number, purpose| {
-            let (state, seen) = watch::channel(LinkState::START);
-            self.links.push(Link {
-                broker: Arc::clone(&shared),
-                metrics: Arc::clone(&metrics),
-                state,
-                number,
-                purpose,
-            });
-            seen
-        };
-        let reading = reads.then(|| link(0, "reads"));
-        let writing = writes.then(|| link(usize::from(reads), "writes"));
-        // A route without a connection of its own kind has nothing to say there.
-        let silent = || watch::channel(LinkState::START).1;
-        let reading = reading.unwrap_or_else(silent);
-        let writing = writing.unwrap_or_else(silent);
-        let shown = session(&broker.name, &broker.addrs);
-        let mut unknown = |route: &str, source: FabricError| {
-            refused.push(Refused::Fabric {
-                route: route.into(),
-                source,
-            });
-        };
-        for source in sources {
-            let side = Arc::new(SidePublisher::new(writing.clone()));
-            let (state, shown) = (reading.clone(), Arc::clone(&shown));
-            match Source::new(source.clone(), &**fabric, &metrics, state, side, shown) {
-                Ok(source) => self.sources.push(source),
-                Err(error) => unknown(source.route.id.as_str(), error),
-            }
-        }
-        for sink in sinks {
-            let state = writing.clone();
-            let own_link = (writers > 1).then(|| Link {
-                broker: Arc::clone(&shared),
-                metrics: Arc::clone(&metrics),
-                state: watch::Sender::new(LinkState::START),
-                number: metrics.add_link(Instant::now()),
-                purpose: "writes for one route",
-            });
-            match Sink::new(
-                sink.clone(),
-                &**fabric,
+        for sink in config.sinks {
+            let own_link = (publishers > 1).then(|| link("writes for one route"));
+            sinks.push(Sink::new(
+                sink,
+                cx,
                 &metrics,
-                state,
+                writing.subscribe(),
                 own_link,
-                &broker.user_name,
-            ) {
-                Ok(sink) => self.sinks.push(sink),
-                Err(error) => unknown(sink.route.id.as_str(), error),
-            }
+                &broker,
+            )?);
         }
-        self.metrics.push(((*broker.name).into(), metrics));
+        // A broker without routes still gets a connection, so that its status is known.
+        let reading = (!sources.is_empty() || publishers == 0).then_some(reading);
+        let writing = (publishers > 0).then_some(writing);
+        Ok(Self {
+            links: reading.into_iter().chain(writing).collect(),
+            sources,
+            sinks,
+            metrics,
+            drain: config.drain_timeout,
+        })
     }
 
-    /// Counters and state of every broker, by name. They outlive the connector.
+    /// Returns the broker's status and metrics.
     #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<BrokerMetrics>)> {
-        self.metrics.clone()
+    pub const fn metrics(&self) -> &Arc<BrokerMetrics> {
+        &self.metrics
     }
 
-    /// Keeps every broker connected until `stop`, then settles what is on its way and says goodbye.
+    /// Keeps the broker connected until `stop`, then settles the messages in flight and closes.
     ///
     /// # Errors
     ///
-    /// [`RunError::Panicked`] when a task panicked; the others are drained first.
+    /// Returns [`RunError::Panicked`] if a task panicked. The others are drained first.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, every connection is cut and every task ends.
+    /// Dropping the future aborts all connections and tasks.
     pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
         let Self {
             links,
             sources,
             sinks,
+            metrics,
             drain,
-            ..
         } = self;
-        // The connections outlive the routes: what those settle at the end has to be said to somebody.
-        let goodbye = Duration::from_secs(2);
-        let mut connections = Scope::new(&CancellationToken::new(), goodbye);
-        for link in links {
-            let span = error_span!("broker", broker = %link.broker.name, purpose = link.purpose);
+        metrics.reset_gauges();
+        // The connections outlive the routes, which need them for their last acknowledgements.
+        let mut connections = Scope::new(&CancellationToken::new(), CLOSE_TIMEOUT);
+        let statuses: Vec<_> = links.iter().map(|_| metrics.status.connection()).collect();
+        for (link, status) in links.into_iter().zip(statuses) {
             let stop = connections.token().clone();
-            connections.spawn(async move { link.run(stop).await }.instrument(span));
+            connections.spawn(async move { link.run(status, &stop).await });
         }
-        let mut routes = Scope::new(&stop, drain + goodbye);
+        let mut routes = Scope::new(&stop, drain + CLOSE_TIMEOUT);
         for source in sources {
             routes.spawn(source.run(routes.token().clone(), drain));
         }
@@ -202,7 +175,7 @@ impl Connector {
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Connector")
-            .field("brokers", &self.metrics.len())
+            .field("connections", &self.links.len())
             .finish_non_exhaustive()
     }
 }

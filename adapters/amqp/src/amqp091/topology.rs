@@ -1,271 +1,300 @@
-//! What has to be at a broker before a route can run: checked, declared, never deleted and never changed. [amqp 12]
+//! Checks and declares queues, exchanges and bindings. Nothing is ever changed or deleted.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
-use super::io::{Channel, Fault};
+use super::config::{Argument, Exchange, Queue, QueueKind, TopologyMode};
+use super::io::{Channel, Connection, Fault};
 use super::value::{Table, Value};
 
-/// What a route does about queues, exchanges and bindings.
-#[derive(Debug, Clone, PartialEq, Default)]
+/// How long declarations may take. A broker that has lost its quorum responds late or never.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a route does before it uses a channel. See [`TopologyMode`].
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Topology {
     /// Nothing.
     Off,
-    /// Checks that its own end is there; needs no right to configure anything.
-    #[default]
+    /// Checks that its queue or exchange exists.
     Passive,
-    /// Declares all of this on every connection, and stops where the broker has it otherwise.
+    /// Declares everything.
     Declare(Declared),
+    /// Declares the queues and exchanges that do not exist, and all bindings.
+    IfMissing(Declared),
 }
 
-/// Everything that is declared, in this order.
-#[derive(Debug, Clone, PartialEq, Default)]
+/// The objects that a route declares, in this order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Declared {
-    /// Exchanges.
+    /// The exchanges.
     pub exchanges: Vec<Exchange>,
-    /// Queues.
+    /// The queues.
     pub queues: Vec<Queue>,
-    /// Bindings of queues, or of exchanges, to exchanges.
+    /// The bindings.
     pub bindings: Vec<Binding>,
 }
 
-/// An exchange.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Exchange {
-    /// Its name.
-    pub name: Box<str>,
-    /// `direct`, `topic`, `fanout`, `headers`, or a kind that a plugin brings.
-    pub kind: Box<str>,
-    /// It outlives the broker's restart. Default true.
-    pub durable: bool,
-    /// It goes with its last binding. Default false.
-    pub auto_delete: bool,
-    /// Clients cannot publish to it. Default false.
-    pub internal: bool,
-    /// Where messages go that nothing is bound for.
-    pub alternate: Option<Box<str>>,
-    /// Further arguments.
-    pub arguments: Table,
+/// A binding of a queue to an exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    /// The exchange.
+    pub exchange: Box<str>,
+    /// The queue. The empty name stands for the queue that the channel declared last.
+    pub queue: Box<str>,
+    /// The binding key.
+    pub routing_key: Box<str>,
+}
+
+impl Binding {
+    /// Creates a binding.
+    #[must_use]
+    pub fn new(exchange: &str, queue: &str, routing_key: &str) -> Self {
+        Self {
+            exchange: exchange.into(),
+            queue: queue.into(),
+            routing_key: routing_key.into(),
+        }
+    }
 }
 
 impl Exchange {
-    /// A durable exchange.
-    #[must_use]
-    pub fn new(name: &str, kind: &str) -> Self {
-        Self {
-            name: name.into(),
-            kind: kind.into(),
-            durable: true,
-            auto_delete: false,
-            internal: false,
-            alternate: None,
-            arguments: Table::new(),
-        }
-    }
-
-    fn arguments(&self) -> Table {
-        let mut arguments = self.arguments.clone();
-        if let Some(name) = &self.alternate {
-            arguments.push(("alternate-exchange".into(), Value::Text(name.clone())));
-        }
-        arguments
-    }
-}
-
-/// A queue.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Queue {
-    /// Its name. Empty: the broker names it, anew on every connection.
-    pub name: Box<str>,
-    /// What it is made of.
-    pub kind: QueueKind,
-    /// It outlives the broker's restart. Default true.
-    pub durable: bool,
-    /// It belongs to one connection. Default false.
-    pub exclusive: bool,
-    /// It goes with its last consumer. Default false.
-    pub auto_delete: bool,
-    /// Where its dead letters go.
-    pub dead_letter_exchange: Option<Box<str>>,
-    /// Under which routing key they go there; their own without one.
-    pub dead_letter_routing_key: Option<Box<str>>,
-    /// Further arguments.
-    pub arguments: Table,
-}
-
-impl Queue {
-    /// A durable classic queue.
+    /// Creates a durable topic exchange.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
             name: name.into(),
-            kind: QueueKind::Classic,
-            durable: true,
-            exclusive: false,
-            auto_delete: false,
-            dead_letter_exchange: None,
-            dead_letter_routing_key: None,
-            arguments: Table::new(),
+            ..Self::default()
         }
     }
 
-    /// A queue that the broker names, gone with the connection.
+    pub(super) fn kind(&self) -> &str {
+        self.kind.as_deref().unwrap_or("topic")
+    }
+
+    fn arguments(&self) -> Table {
+        let alternate = ("alternate-exchange", self.alternate_exchange.as_deref());
+        table(&self.arguments, &[alternate])
+    }
+}
+
+impl Queue {
+    /// Creates a durable classic queue.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Creates a queue that the broker names, and deletes with the connection.
     #[must_use]
     pub fn of_connection() -> Self {
         Self {
             durable: false,
             exclusive: true,
             auto_delete: true,
-            ..Self::new("")
+            ..Self::default()
         }
     }
 
-    /// Whether a confirmed persistent message in it survives a power loss. [amqp 5.2]
-    pub(crate) const fn stores(&self) -> bool {
+    /// Returns whether a confirmed persistent message in this queue survives a power loss.
+    pub(super) const fn stores(&self) -> bool {
         self.durable && !self.exclusive && !matches!(self.kind, QueueKind::Stream)
     }
 
     fn arguments(&self) -> Table {
-        let mut arguments = self.arguments.clone();
-        let mut text = |name: &str, value: Option<&str>| {
-            arguments.extend(value.map(|value| (name.into(), value.into())));
+        let kind = match self.kind {
+            // Old brokers do not know the argument.
+            QueueKind::Classic => None,
+            QueueKind::Quorum => Some("quorum"),
+            QueueKind::Stream => Some("stream"),
         };
-        text(
-            "x-queue-type",
-            match self.kind {
-                // The broker's default, and unknown to old brokers.
-                QueueKind::Classic => None,
-                QueueKind::Quorum => Some("quorum"),
-                QueueKind::Stream => Some("stream"),
-            },
-        );
-        text(
-            "x-dead-letter-exchange",
-            self.dead_letter_exchange.as_deref(),
-        );
-        text(
-            "x-dead-letter-routing-key",
-            self.dead_letter_routing_key.as_deref(),
-        );
-        arguments
+        let (exchange, key) = (&self.dead_letter_exchange, &self.dead_letter_routing_key);
+        let named = [
+            ("x-queue-type", kind),
+            ("x-dead-letter-exchange", exchange.as_deref()),
+            ("x-dead-letter-routing-key", key.as_deref()),
+        ];
+        table(&self.arguments, &named)
     }
 }
 
-/// What a queue is made of.
+fn table(arguments: &BTreeMap<String, Argument>, named: &[(&str, Option<&str>)]) -> Table {
+    let arguments = arguments.iter().map(|(name, argument)| {
+        let value = match argument {
+            Argument::Text(text) => text.as_str().into(),
+            Argument::Integer(number) => Value::I64(*number),
+            Argument::Bool(flag) => Value::Bool(*flag),
+        };
+        (name.as_str().into(), value)
+    });
+    let named = named
+        .iter()
+        .filter_map(|&(name, text)| Some((name.into(), text?.into())));
+    arguments.chain(named).collect()
+}
+
+/// A queue or an exchange at the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueueKind {
-    /// One node.
-    Classic,
-    /// Replicated by vote.
-    Quorum,
-    /// A log that is read without being emptied.
-    Stream,
+pub(super) enum Object<'a> {
+    Queue(&'a str),
+    Exchange(&'a str),
 }
 
-/// A binding.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Binding {
-    /// Where messages come from.
-    pub exchange: Box<str>,
-    /// Where they go.
-    pub to: Bound,
-    /// Which ones.
-    pub routing_key: Box<str>,
-    /// For headers exchanges.
-    pub arguments: Table,
+impl Object<'_> {
+    /// Declares the object passively. This takes a channel of its own, because an error closes it.
+    pub(super) async fn check(self, connection: &Connection) -> Result<(), Fault> {
+        within(async {
+            let channel = connection.channel().await?;
+            let checked = match self {
+                Self::Queue(name) => channel.check_queue(name).await,
+                Self::Exchange(name) => channel.check_exchange(name).await,
+            };
+            channel.close().await;
+            checked
+        })
+        .await
+    }
+
+    async fn is_missing(self, connection: &Connection) -> Result<bool, Fault> {
+        match self.check(connection).await {
+            Err(Fault::Refused { code: 404, .. }) => Ok(true),
+            // A user may publish to a queue that it cannot inspect, or that is exclusive.
+            Ok(())
+            | Err(Fault::Refused {
+                code: 403 | 405, ..
+            }) => Ok(false),
+            Err(fault) => Err(fault),
+        }
+    }
 }
 
-/// What is bound to an exchange.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Bound {
-    /// A queue; the empty name is the one that the broker named last.
-    Queue(Box<str>),
-    /// Another exchange.
-    Exchange(Box<str>),
+impl fmt::Display for Object<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Queue(name) => write!(f, "queue `{name}`"),
+            Self::Exchange(name) => write!(f, "exchange `{name}`"),
+        }
+    }
 }
-
-/// How long one declaration may take: a broker that lost its majority answers late or never.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
 impl Topology {
-    /// The declared queue of this name; the empty one is the first.
+    pub(super) fn new(mode: TopologyMode, declared: Declared) -> Self {
+        match mode {
+            TopologyMode::Off => Self::Off,
+            TopologyMode::Passive => Self::Passive,
+            TopologyMode::Declare => Self::Declare(declared),
+            TopologyMode::IfMissing => Self::IfMissing(declared),
+        }
+    }
+
+    pub(crate) const fn declared(&self) -> Option<&Declared> {
+        match self {
+            Self::Declare(declared) | Self::IfMissing(declared) => Some(declared),
+            Self::Off | Self::Passive => None,
+        }
+    }
+
+    /// Returns the declared queue of this name. The empty name selects the first one.
     pub(crate) fn queue(&self, name: &str) -> Option<&Queue> {
-        let Self::Declare(declared) = self else {
-            return None;
-        };
-        let mut queues = declared.queues.iter();
-        match name {
-            "" => queues.next(),
-            _ => queues.find(|queue| *queue.name == *name),
+        let mut queues = self.declared()?.queues.iter();
+        queues.find(|queue| name.is_empty() || *queue.name == *name)
+    }
+
+    fn exchange(&self, name: &str) -> Option<&Exchange> {
+        let mut exchanges = self.declared()?.exchanges.iter();
+        exchanges.find(|exchange| *exchange.name == *name)
+    }
+
+    pub(super) fn declares(&self, object: Object<'_>) -> bool {
+        match object {
+            Object::Queue(name) => self.queue(name).is_some(),
+            Object::Exchange(name) => self.exchange(name).is_some(),
         }
     }
 
     /// Returns whether the declarations certainly give `routing_key` a queue at `exchange`.
     pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> bool {
-        let Self::Declare(declared) = self else {
-            return false;
-        };
         if exchange.is_empty() {
             return !routing_key.is_empty() && self.queue(routing_key).is_some();
         }
-        let found = declared
-            .exchanges
-            .iter()
-            .find(|declared| *declared.name == *exchange);
-        let kind = found.map(|exchange| &*exchange.kind);
+        let kind = self.exchange(exchange).map(Exchange::kind);
         let selects = |pattern: &str| match kind {
             Some("fanout") => true,
             Some("direct") => pattern == routing_key,
             Some("topic") => matches_topic(pattern, routing_key),
             Some(_) | None => false,
         };
-        declared.bindings.iter().any(|binding| {
-            *binding.exchange == *exchange
-                && matches!(binding.to, Bound::Queue(_))
-                && selects(&binding.routing_key)
-        })
+        let mut bindings = self.declared().into_iter().flat_map(|all| &all.bindings);
+        bindings.any(|binding| *binding.exchange == *exchange && selects(&binding.routing_key))
     }
 
-    /// Makes sure that the queue can be read, and says under which name.
+    /// Declares what [`IfMissing`](Self::IfMissing) finds missing, on short-lived channels. Does
+    /// nothing in the other modes.
+    pub(crate) async fn declare_missing(&self, connection: &Connection) -> Result<(), Fault> {
+        let Self::IfMissing(declared) = self else {
+            return Ok(());
+        };
+        let mut missing = Declared {
+            bindings: declared.bindings.clone(),
+            ..Declared::default()
+        };
+        for exchange in &declared.exchanges {
+            if Object::Exchange(&exchange.name)
+                .is_missing(connection)
+                .await?
+            {
+                missing.exchanges.push(exchange.clone());
+            }
+        }
+        for queue in &declared.queues {
+            if Object::Queue(&queue.name).is_missing(connection).await? {
+                missing.queues.push(queue.clone());
+            }
+        }
+        if missing == Declared::default() {
+            return Ok(());
+        }
+        within(async {
+            let channel = connection.channel().await?;
+            let result = missing.declare(&channel).await;
+            channel.close().await;
+            result.map(drop)
+        })
+        .await
+    }
+
+    /// Prepares `channel` to consume a queue. Returns its name, which the broker may have chosen.
     pub(crate) async fn prepare_queue(
         &self,
         channel: &Channel,
         name: &str,
     ) -> Result<Box<str>, Fault> {
-        let prepared = async {
-            match self {
-                Self::Off => Ok(name.into()),
-                Self::Passive => {
-                    channel.check_queue(name).await?;
-                    Ok(name.into())
-                }
-                Self::Declare(declared) => {
-                    let names = declared.declare(channel).await?;
-                    match (name, names.into_iter().next()) {
-                        ("", Some(given)) => Ok(given),
-                        _ => Ok(name.into()),
-                    }
-                }
-            }
-        };
-        within(prepared).await
+        let mut chosen = None;
+        match self {
+            Self::Off => {}
+            Self::Passive | Self::IfMissing(_) => within(channel.check_queue(name)).await?,
+            Self::Declare(declared) => chosen = within(declared.declare(channel)).await?,
+        }
+        Ok(chosen
+            .filter(|_| name.is_empty())
+            .unwrap_or_else(|| name.into()))
     }
 
-    /// Makes sure that the exchange is there.
+    /// Prepares `channel` to publish to an exchange.
     pub(crate) async fn prepare_exchange(
         &self,
         channel: &Channel,
         name: &str,
     ) -> Result<(), Fault> {
-        let prepared = async {
-            match self {
-                Self::Off => Ok(()),
-                // The default exchange is always there, and refuses to be asked for.
-                Self::Passive if name.is_empty() => Ok(()),
-                Self::Passive => channel.check_exchange(name).await,
-                Self::Declare(declared) => declared.declare(channel).await.map(|_names| ()),
-            }
-        };
-        within(prepared).await
+        match self {
+            // The default exchange always exists, and cannot be declared.
+            Self::Passive if !name.is_empty() => within(channel.check_exchange(name)).await,
+            Self::Declare(declared) => within(declared.declare(channel)).await.map(drop),
+            Self::Off | Self::Passive | Self::IfMissing(_) => Ok(()),
+        }
     }
 }
 
@@ -287,27 +316,27 @@ fn matches_topic(pattern: &str, routing_key: &str) -> bool {
     words.next().is_none()
 }
 
-async fn within<T>(prepared: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-    let done = tokio::time::timeout(ANSWER_WITHIN, prepared).await;
-    done.unwrap_or(Err(Fault::Silent))
+async fn within<T>(request: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await;
+    result.unwrap_or(Err(Fault::Silent))
 }
 
 impl Declared {
-    /// Declares everything and gives the names of the queues.
-    async fn declare(&self, channel: &Channel) -> Result<Vec<Box<str>>, Fault> {
+    /// Declares everything, and returns the name of the first queue.
+    async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, Fault> {
         for exchange in &self.exchanges {
             channel
                 .declare_exchange(exchange, exchange.arguments())
                 .await?;
         }
-        let mut names = Vec::with_capacity(self.queues.len());
+        let mut first = None;
         for queue in &self.queues {
-            names.push(channel.declare_queue(queue, queue.arguments()).await?);
+            first.get_or_insert(channel.declare_queue(queue, queue.arguments()).await?);
         }
         for binding in &self.bindings {
             channel.bind(binding).await?;
         }
-        Ok(names)
+        Ok(first)
     }
 }
 

@@ -1,385 +1,370 @@
-//! The listeners' whole public face: make, bind, run.
+//! The [`Adapter`] for AMQP 1.0 listeners.
 
-use std::net::SocketAddr;
+use std::collections::HashMap;
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
-use weida_bridge::Fabric;
+use tokio::sync::OnceCell;
+use tracing::error;
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
+    SinkCaps, SourceCaps, Streaming, Task,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
+use weida_bridge::engine::{DeadLetterTarget, Unroutable};
+use weida_bridge::{Adapter, ComponentContext, Level, RouteId};
 
-use super::certificates::Certificates;
-use super::config::{Config, ConfigError, ListenerConfig, Refused, bare};
-use super::grants::Grants;
-use super::io::{Gate, Host, Listener};
-use super::metrics::ListenerMetrics;
+use super::component::ListenerHandle;
+use super::config::{
+    Config, DurableTerminus, EgressRoute, IngressRoute, ListenerOptions, ListenerSettings,
+    SettleMode, SinkConfig, SourceConfig, bare, default_topic, removed_headers,
+};
+use super::server::Server;
 use super::termini::Termini;
-use crate::bridge::{Inlet, Outflow, Questions};
-use crate::error::{BindError, RunError};
+use crate::{AMQP, check};
 
-/// AMQP 1.0 listeners with their routes, ready to be bound.
-///
-/// ```no_run
-/// use std::sync::Arc;
-/// use tokio_util::sync::CancellationToken;
-/// use weida_amqp::amqp10::Listeners;
-/// use weida_amqp::amqp10::config::{AuthMethod, Config, ListenerConfig};
-/// use weida_bridge::Fabric;
-///
-/// # async fn demo(fabric: Arc<dyn Fabric>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut listener = ListenerConfig::new("amqp", "127.0.0.1:5672".parse()?);
-/// listener.auth = vec![AuthMethod::Anonymous];
-/// let config = Config { listeners: vec![listener], ..Config::default() };
-/// Listeners::new(config, fabric)?.run(stop).await?;
-/// # Ok(()) }
-/// ```
-pub struct Listeners {
-    hosts: Vec<(Arc<Host>, Option<Certificates>)>,
-    termini: Option<Arc<Termini>>,
-    drain: Duration,
-}
+/// The bounds of the default of `max_sessions`.
+const MIN_SESSIONS: u64 = 16;
+const MAX_SESSIONS: u64 = 1024;
+const MAX_ADDRESS: usize = 511;
 
-impl Listeners {
-    /// Checks everything and opens nothing: ranges, routes, certificates.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] with every reason found.
-    pub fn new(config: Config, fabric: Arc<dyn Fabric>) -> Result<Self, ConfigError> {
-        config.check()?;
-        let mut refused = Vec::new();
-        let mut hosts = Vec::new();
-        for listener in &config.listeners {
-            let made = host(&config, listener, &fabric, &mut refused);
-            hosts.push(made);
-        }
-        match refused.is_empty() {
-            true => Ok(Self {
-                hosts,
-                termini: config.termini,
-                drain: config.drain_timeout,
-            }),
-            false => Err(ConfigError { refused }),
-        }
-    }
+/// `[[listener]]` with `protocol = "amqp10"`.
+#[derive(Debug)]
+pub struct Amqp10Listener;
 
-    /// Counters of every listener, by name. They outlive the listeners.
-    #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<ListenerMetrics>)> {
-        let of = |host: &Arc<Host>| ((*host.config.name).into(), Arc::clone(&host.metrics));
-        self.hosts.iter().map(|(host, _)| of(host)).collect()
-    }
+impl Adapter for Amqp10Listener {
+    const PROTOCOL: &'static str = "amqp10";
+    const TITLE: &'static str = "AMQP 1.0";
+    const SYSTEM: &'static str = "amqp";
 
-    /// What the TLS listeners show; read again, it is other certificates for whoever comes then.
-    #[must_use]
-    pub fn certificates(&self) -> Vec<Certificates> {
-        let shown = self.hosts.iter().filter_map(|(_, tls)| tls.clone());
-        shown.collect()
-    }
+    type Role = ListenerConfig;
+    type Options = ListenerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = ListenerHandle;
 
-    /// Binds every listener; none accepts yet.
-    ///
-    /// # Errors
-    ///
-    /// [`BindError`] for the first address that cannot be bound; nothing stays bound then.
-    pub async fn bind(self) -> Result<Bound, BindError> {
-        self.bind_with(|_| None).await
-    }
-
-    /// As [`bind`](Self::bind), with sockets that listen already: `given` is asked for the one of each listener, by name.
-    ///
-    /// # Errors
-    ///
-    /// As [`bind`](Self::bind).
-    pub async fn bind_with(
-        self,
-        mut given: impl FnMut(&str) -> Option<std::net::TcpListener>,
-    ) -> Result<Bound, BindError> {
-        let mut listeners = Vec::new();
-        let metrics = self.metrics();
-        let (mut copying, mut kept) = (Vec::new(), Vec::new());
-        for (host, tls) in self.hosts {
-            if let Some(termini) = &self.termini {
-                // The configuration may have been another one.
-                termini.give_up(&host.config.name, |principal| host.keeps(principal));
-                let can_read = |address: &str| {
-                    let mut outlets = host.outlets.iter();
-                    outlets.any(|it| it.can_keep() && bare(&it.config.address) == bare(address))
-                };
-                for link in termini.links() {
-                    let (address, principal) = (&*link.address, &*link.principal);
-                    if *link.listener != *host.config.name {
-                        continue;
-                    }
-                    let reason = if !can_read(address) {
-                        "no route serves the link's address"
-                    } else if !host.may_read(principal, address) {
-                        "the client's credentials or its grant for this address were removed"
-                    } else {
-                        continue;
-                    };
-                    warn!(code = "AMQ004", listener = %link.listener, address, principal, reason,
-                        messages = link.messages, "durable link holds messages that its client cannot receive");
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let section = &instance.section;
+        let bind = Bind::check(&instance.common.bind, false, section, out);
+        let mut principals = Vec::new();
+        for (index, method) in instance.common.auth.iter().enumerate() {
+            match method {
+                AuthMethod::Password => principals.push(PrincipalKind::User),
+                AuthMethod::Anonymous => principals.push(PrincipalKind::Anonymous),
+                AuthMethod::ClientCert => {
+                    principals.extend([PrincipalKind::Cert, PrincipalKind::CertSubject]);
                 }
-                kept.extend(host.outlets.iter().filter(|it| it.can_keep()).cloned());
+                AuthMethod::Scram => {
+                    let message = "an AMQP listener does not offer SCRAM";
+                    let help = "replace \"scram\" with \"password\"";
+                    out.error("E008", section.item("auth", index), message, help);
+                    principals.push(PrincipalKind::User);
+                }
+                AuthMethod::UnixPeer => {
+                    let message = "an AMQP listener has no Unix sockets";
+                    let help = "replace \"unix-peer\" with \"password\" or \"anonymous\"";
+                    out.error("E054", section.item("auth", index), message, help);
+                    principals.push(PrincipalKind::Uid);
+                }
             }
-            let copied = host.outlets.iter().filter(|it| !it.moves());
-            copying.extend(copied.map(|it| (Arc::clone(it), Arc::clone(&host.metrics))));
-            let socket = given(&host.config.name);
-            let listener = Listener::bind(host, tls, socket).await?;
-            info!(listener = listener.name(), addr = %listener.at(), "listening");
-            listeners.push(listener);
         }
-        Ok(Bound {
-            listeners,
-            copying,
-            kept,
-            termini: self.termini,
-            metrics,
-            drain: self.drain,
-        })
+        // The loader would report it again, and suggest a Unix socket.
+        instance
+            .common
+            .auth
+            .retain(|method| *method != AuthMethod::UnixPeer);
+        check::length(section, "amqp.container_id", 1..=1024, "E007", out);
+        check_durable_links(instance, settings, out);
+        let container_id = &mut instance.options.amqp.container_id;
+        container_id.get_or_insert_with(|| settings.name.to_string());
+        InstanceCaps {
+            addresses: Vec::from_iter(bind),
+            principals,
+            default_max_sessions: Some(affordable_sessions(instance, settings).get()),
+            ..InstanceCaps::default()
+        }
     }
 
-    /// Binds, serves, drains, returns.
-    ///
-    /// # Errors
-    ///
-    /// [`RunError`] when a listener cannot be bound or stops by itself.
-    pub async fn run(self, stop: CancellationToken) -> Result<Drained, RunError> {
-        self.bind().await?.run(stop).await
+    fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
+        if pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*') {
+            let error = ComponentError::new(format!("{pattern:?} is not an AMQP address pattern"));
+            return Err(error.with_help(
+                "write an address, or the start of one followed by `*`: \"/orders\", \"/orders*\"",
+            ));
+        }
+        Ok(())
     }
-}
 
-impl std::fmt::Debug for Listeners {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Listeners")
-            .field("listeners", &self.hosts.len())
-            .finish_non_exhaustive()
+    fn source_exchange(_source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
     }
-}
 
-/// Listeners that are bound and wait for [`run`](Self::run).
-pub struct Bound {
-    listeners: Vec<Listener>,
-    copying: Vec<(Arc<Outflow>, Arc<ListenerMetrics>)>,
-    /// Addresses whose messages may wait for clients in the store.
-    kept: Vec<Arc<Outflow>>,
-    termini: Option<Arc<Termini>>,
-    metrics: Vec<(Arc<str>, Arc<ListenerMetrics>)>,
-    drain: Duration,
-}
+    fn sink_exchange(_sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
+    }
 
-/// Where one listener is bound.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BoundAddr {
-    /// The listener's name.
-    pub listener: Box<str>,
-    /// Where it is reached, with the port that the system gave.
-    pub at: SocketAddr,
-}
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        check_address(&source.address, cx.section, out);
+        if source.settle == SettleMode::Second {
+            let message = "an AMQP listener always settles first";
+            out.error(
+                "E031",
+                cx.section.value("settle"),
+                message,
+                "remove `settle`",
+            );
+        }
+        SourceCaps {
+            is_queue: true,
+            has_logins: cx.instance().common.auth.contains(&AuthMethod::Password),
+            streaming: Streaming::Above(source.stream_above.get()),
+            ..SourceCaps::new(&AMQP)
+        }
+    }
 
-/// How a stop went.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Drained {
-    /// Connections that were cut at the deadline.
-    pub cut_connections: usize,
-}
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        check_address(&sink.address, cx.section, out);
+        let fan_out = cx.scope.source.is_some_and(|source| source.fan_out);
+        let stores = cx.instance().options.amqp.durable_terminus == DurableTerminus::Store;
+        if stores && cx.section.has("stream_above") {
+            let message = "`stream_above` has no effect, because the listener stores messages";
+            out.warning(
+                "W015",
+                cx.section.key("stream_above"),
+                message,
+                "remove `stream_above`",
+            );
+        }
+        SinkCaps {
+            template: sink.topic.clone(),
+            confirms: Level::Accepted,
+            max_ack: (
+                Level::Accepted,
+                "an AMQP client only reports that it accepted a message",
+            ),
+            fan_out,
+            unroutable: if fan_out {
+                Unroutable::Filter
+            } else {
+                Unroutable::Retry
+            },
+            streaming: match stores {
+                true => Streaming::No,
+                false => Streaming::Above(sink.stream_above.get()),
+            },
+            ..SinkCaps::new(&AMQP)
+        }
+    }
 
-impl Bound {
-    /// Bound addresses, in the order of the configuration.
-    #[must_use]
-    pub fn local_addrs(&self) -> Vec<BoundAddr> {
-        let addr = |listener: &Listener| BoundAddr {
-            listener: listener.name().into(),
-            at: listener.at(),
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for spec in specs {
+            let sources = spec.sources.iter();
+            check_unique(
+                sources.map(|end| (&*end.config.address, &end.spec.route.id, &end.section)),
+                out,
+            );
+            let sinks = spec.sinks.iter();
+            check_unique(
+                sinks.map(|end| (&*end.config.address, &end.spec.route.id, &end.section)),
+                out,
+            );
+            // The routes may have raised `max_message_bytes`, and with it the cost of a session.
+            let affordable = affordable_sessions(spec.instance(), &spec.settings);
+            let instance = &mut spec.instances[0];
+            if !instance.section.has("max_sessions") {
+                let sessions = &mut instance.common.max_sessions;
+                let lower = sessions.filter(|sessions| sessions.get() < affordable.get());
+                *sessions = lower.or(Some(affordable));
+            }
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        let used = |settings: &GatewaySettings| {
+            let limits = &settings.limits;
+            let connections = (
+                limits.max_connections_per_ip,
+                limits.new_connections_per_second,
+            );
+            (settings.drain_timeout, connections)
         };
-        self.listeners.iter().map(addr).collect()
+        used(current) == used(next)
     }
 
-    /// Counters of every listener, by name.
-    #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<ListenerMetrics>)> {
-        self.metrics.clone()
+    fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
+        let listener = listener_settings(spec.instance(), &spec.settings);
+        listener
+            .session_bytes()
+            .saturating_mul(listener.max_sessions() as u64)
     }
 
-    /// Serves until `stop`, then lets every client finish what it began, says goodbye, and reports.
-    ///
-    /// # Errors
-    ///
-    /// [`RunError`] when a listener stops by itself; the others are drained first.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped, every connection is cut and every task ends.
-    pub async fn run(self, stop: CancellationToken) -> Result<Drained, RunError> {
-        let stop = stop.child_token();
-        let mut serving = JoinSet::new();
-        let mut copying = JoinSet::new();
-        for listener in self.listeners {
-            serving.spawn(listener.run(stop.clone(), self.drain));
-        }
-        for (outlet, metrics) in self.copying {
-            copying.spawn(outlet.copy(metrics, stop.clone()));
-        }
-        // Beyond the connections: what they settled last has to be written down as well.
-        let over = CancellationToken::new();
-        if let Some(termini) = self.termini {
-            for outlet in self.kept {
-                let looking = outlet.look_after(Arc::clone(&termini));
-                let over = over.clone();
-                copying.spawn(async move {
-                    over.run_until_cancelled(looking).await;
-                });
-            }
-            let over = over.clone();
-            copying.spawn(async move { termini.keep(over).await });
-        }
-        let mut drained = Drained::default();
-        let mut verdict = Ok(());
-        while let Some(ended) = serving.join_next().await {
-            // One that stops by itself takes the others with it.
-            stop.cancel();
-            match ended {
-                Ok(Ok(cut)) => drained.cut_connections += cut,
-                Ok(Err(error)) => verdict = Err(error),
-                Err(error) => {
-                    error!(%error, "listener task panicked");
-                    verdict = Err(RunError::Panicked);
-                }
-            }
-        }
-        over.cancel();
-        while let Some(ended) = copying.join_next().await {
-            if let Err(error) = ended {
-                error!(%error, "route task panicked");
-                verdict = Err(RunError::Panicked);
-            }
-        }
-        verdict.map(|()| drained)
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(ListenerHandle, Task), ComponentError> {
+        let (instance, termini) = (spec.instance(), load_termini(&cx).await?);
+        let name = Arc::clone(&instance.name);
+        let server = Server::new(server_config(spec, termini.clone()), &cx)?;
+        let bind: Bind = instance
+            .common
+            .bind
+            .first()
+            .map_or("", String::as_str)
+            .parse()?;
+        let text = bind.to_string();
+        let socket = cx
+            .sockets
+            .tcp(&name, &text, &mut || TcpListener::bind(&text));
+        let socket = socket.map_err(|error| {
+            ComponentError::new(format!("cannot listen on {text}: {error}"))
+                .with_help("stop the program that uses this address, or change `bind`")
+                .with_key(format!("listener.{name}.bind"))
+        })?;
+        let handle = ListenerHandle {
+            name,
+            address: socket.local_addr()?,
+            tls: server.tls().cloned(),
+            termini,
+        };
+        let task = Task::new(|shutdown| async move {
+            server.run(socket, shutdown).await.inspect_err(|error| {
+                error!(code = "AMQ002", err = %error, "AMQP listener stopped unexpectedly");
+            })?;
+            Ok(())
+        });
+        Ok((handle, task))
     }
 }
 
-impl std::fmt::Debug for Bound {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Bound")
-            .field("at", &self.local_addrs())
-            .finish_non_exhaustive()
-    }
-}
-
-/// One listener with its share of the routes.
-fn host(
-    config: &Config,
-    listener: &ListenerConfig,
-    fabric: &Arc<dyn Fabric>,
-    refused: &mut Vec<Refused>,
-) -> (Arc<Host>, Option<Certificates>) {
-    let tls = listener.tls.as_ref().and_then(|files| {
-        let read = Certificates::read(files).map_err(|source| {
-            let listener = listener.name.clone();
-            refused.push(Refused::Tls { listener, source });
-        });
-        read.ok()
-    });
-    let mut inlets = Vec::new();
-    for route in config
-        .ingress
-        .iter()
-        .filter(|it| it.listener == listener.name)
-    {
-        match Inlet::new(route.clone(), &**fabric) {
-            Ok(inlet) => inlets.push(Arc::new(inlet)),
-            Err(source) => refused.push(Refused::Fabric {
-                route: route.route.id.as_str().into(),
-                source,
-            }),
-        }
-    }
-    let mut outlets = Vec::new();
-    for route in config
-        .egress
-        .iter()
-        .filter(|it| it.listener == listener.name)
-    {
-        match Outflow::new(route.clone(), &**fabric) {
-            Ok(outlet) => outlets.push(Arc::new(outlet)),
-            Err(source) => refused.push(Refused::Fabric {
-                route: route.route.id.as_str().into(),
-                source,
-            }),
-        }
-    }
-    if listener.durable_terminus && config.termini.is_none() {
-        refused.push(Refused::Listener {
-            listener: listener.name.clone(),
-            why: "durable_terminus requires a store",
-        });
-    }
-    let host = Host {
-        questions: Arc::new(Questions::new()),
-        attachments: Arc::default(),
-        termini: config.termini.clone().filter(|_| listener.durable_terminus),
-        gate: Gate::new(listener),
-        grants: Grants::new(&config.grants, &listener.name),
-        metrics: Arc::default(),
-        fabric: Arc::clone(fabric),
-        inlets,
-        outlets,
-        config: listener.clone(),
+/// Returns the durable links of all listeners. They are read from the store once per process.
+async fn load_termini(cx: &ComponentContext) -> Result<Option<Arc<Termini>>, ComponentError> {
+    let Some(store) = &cx.process.store else {
+        return Ok(None);
     };
-    (Arc::new(host), tls)
+    let shared = cx.shared::<OnceCell<Arc<Termini>>>();
+    let termini = shared
+        .get_or_try_init(|| Termini::load(Arc::clone(store)))
+        .await?;
+    Ok(Some(Arc::clone(termini)))
 }
 
-#[cfg(test)]
-mod tests {
-    use weida_bridge::{BoxFuture, MemoryFabric};
-
-    use super::*;
-    use crate::amqp10::config::{AuthMethod, Grant, Logins};
-
-    #[derive(Debug)]
-    struct Ann;
-
-    impl Logins for Ann {
-        fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
-            Box::pin(std::future::ready(false))
-        }
-
-        fn may_know(&self, user: &str) -> bool {
-            user == "ann"
-        }
+fn listener_settings(
+    instance: &Instance<Amqp10Listener>,
+    settings: &GatewaySettings,
+) -> ListenerSettings {
+    ListenerSettings {
+        common: instance.common.clone(),
+        options: instance.options.clone(),
+        limits: settings.limits.clone(),
+        ..ListenerSettings::new(&instance.name)
     }
+}
 
-    /// Messages that are kept for somebody without a login or a grant are told of. [amqp 8]
-    #[test]
-    fn amqp_8_who_cannot_come_back_is_known() {
-        let mut listener = ListenerConfig::new("amqp", "127.0.0.1:0".parse().unwrap());
-        listener.auth = vec![AuthMethod::Password];
-        listener.logins = Some(Arc::new(Ann));
-        let grant = Grant {
-            who: vec!["user:*".into()],
-            subscribe: vec!["out".into()],
-            ..Grant::default()
-        };
-        let config = Config {
-            listeners: vec![listener],
-            grants: vec![grant],
-            ..Config::default()
-        };
-        let listeners = Listeners::new(config, Arc::new(MemoryFabric::new())).unwrap();
-        let (host, _) = &listeners.hosts[0];
-        for (principal, address, expected) in [
-            ("user:ann", "out", true),
-            ("user:ann", "/out", true),
-            ("user:ann", "secret", false),
-            ("user:bob", "out", false),
-            ("anonymous", "out", false),
-            // Its grant may know it by its subject.
-            ("cert:00", "out", true),
-        ] {
-            let may = host.may_read(principal, address);
-            assert_eq!(may, expected, "{principal} {address}");
+fn server_config(spec: &ComponentSpec<Amqp10Listener>, termini: Option<Arc<Termini>>) -> Config {
+    let ingress = spec.sources.iter().map(|end| IngressRoute {
+        route: end.spec.route.clone(),
+        table: end.config.clone(),
+        default_topic: default_topic(&end.spec, &end.config.address),
+        drop_meta: removed_headers(&end.spec),
+    });
+    let egress = spec.sinks.iter().map(|end| EgressRoute {
+        route: end.spec.sink_route(),
+        address: end.config.address.as_str().into(),
+        fans_out: end.spec.sink.fan_out,
+        may_keep: end.spec.dead_letter != DeadLetterTarget::Source,
+    });
+    Config {
+        listener: listener_settings(spec.instance(), &spec.settings),
+        ingress: ingress.collect(),
+        egress: egress.collect(),
+        acl: spec.acl.clone(),
+        drain_timeout: spec.settings.drain_timeout,
+        termini,
+    }
+}
+
+/// Returns how many sessions fit into an eighth of the machine's memory.
+fn affordable_sessions(
+    instance: &Instance<Amqp10Listener>,
+    settings: &GatewaySettings,
+) -> Count<1, 1_000_000> {
+    let share = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
+    let sessions = share / listener_settings(instance, settings).session_bytes();
+    Count::new(sessions.clamp(MIN_SESSIONS, MAX_SESSIONS))
+}
+
+fn check_durable_links(
+    instance: &Instance<Amqp10Listener>,
+    settings: &GatewaySettings,
+    out: &mut Diagnostics,
+) {
+    let (options, section) = (&instance.options, &instance.section);
+    if options.amqp.durable_terminus == DurableTerminus::Refuse {
+        if options.anonymous_sessions {
+            let message = "`anonymous_sessions` has no effect, because the listener keeps no links";
+            let help = "remove it, or set `amqp.durable_terminus = \"store\"`";
+            out.warning("W015", section.key("anonymous_sessions"), message, help);
+        }
+        return;
+    }
+    let (message, help) = if !settings.store_is_durable {
+        (
+            "durable links need a store on disk",
+            "remove `engine` from `[store]`",
+        )
+    } else if !settings.store_syncs {
+        (
+            "durable links need a store that syncs its writes",
+            "remove `sync` from `[store]`",
+        )
+    } else if instance.common.auth == [AuthMethod::Anonymous] && !options.anonymous_sessions {
+        (
+            "any anonymous client could take over a durable link by using its container ID",
+            "add `anonymous_sessions = true` to this listener, or require a login in `auth`",
+        )
+    } else {
+        return;
+    };
+    out.error(
+        "E055",
+        section.value("amqp.durable_terminus"),
+        message,
+        help,
+    );
+}
+
+fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
+    if !(1..=MAX_ADDRESS).contains(&bare(address).len()) || address.contains('*') {
+        let message = format!("{address:?} is not a valid address");
+        let help = format!("set `address` to a name of 1 to {MAX_ADDRESS} bytes without `*`");
+        out.error("E035", section.value("address"), message, help);
+    }
+}
+
+/// Reports route ends of one direction that have the same address.
+fn check_unique<'a>(
+    ends: impl Iterator<Item = (&'a str, &'a RouteId, &'a Section)>,
+    out: &mut Diagnostics,
+) {
+    let mut routes = HashMap::new();
+    for (address, route, section) in ends {
+        if let Some(other) = routes.insert(bare(address), route) {
+            let message = format!("route `{other}` already uses address {address:?}");
+            let help = format!("give route `{route}` another `address`");
+            out.error("E034", section.value("address"), message, help);
         }
     }
 }

@@ -1,36 +1,31 @@
-//! Who may attach to what: the first grant that speaks about a client decides alone, and without one nothing is allowed.
-//! [amqp 11] [gateway 11]
+//! Applies the ACL rules of a listener. The first rule that matches a client decides, and
+//! everything else is denied.
+
+use weida_bridge::auth::AclRule;
 
 use super::auth::Caller;
 use super::codec::Role;
-use super::config::{Grant, bare};
+use super::config::bare;
 
-/// The grants of one listener.
+/// The ACL rules of one listener, in file order.
 #[derive(Debug)]
-pub(crate) struct Grants(Vec<Grant>);
+pub(crate) struct Grants(pub(super) Vec<AclRule>);
 
 impl Grants {
-    pub(crate) fn new(all: &[Grant], listener: &str) -> Self {
-        let here = all
-            .iter()
-            .filter(|grant| grant.listen.as_deref().is_none_or(|it| it == listener));
-        Self(here.cloned().collect())
-    }
-
-    /// Whether this client may have a link to this address; `role` is the client's end of it.
+    /// Returns whether a client may attach a link to `address`. `role` is the client's end of it.
     pub(crate) fn allow(&self, caller: &Caller, address: &str, role: Role) -> bool {
-        let speaks = |grant: &&Grant| {
-            let mut who = grant.who.iter();
-            who.any(|who| caller.spellings().any(|it| matches(who, it)))
+        let applies = |rule: &&AclRule| {
+            let mut patterns = rule.principals.iter();
+            patterns.any(|pattern| caller.spellings().any(|name| pattern.matches(name)))
         };
-        let Some(grant) = self.0.iter().find(speaks) else {
+        let Some(grant) = self.0.iter().find(applies) else {
             return false;
         };
         let (allowed, denied) = match role {
             Role::Sender => (&grant.publish, &grant.deny_publish),
             Role::Receiver => (&grant.subscribe, &grant.deny_subscribe),
         };
-        let names = |addresses: &[Box<str>]| {
+        let names = |addresses: &[String]| {
             let mut addresses = addresses.iter();
             addresses.any(|pattern| matches(bare(pattern), bare(address)))
         };
@@ -49,25 +44,22 @@ fn matches(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn grant(who: &str, publish: &[&str], subscribe: &[&str]) -> Grant {
-        let boxed = |all: &[&str]| all.iter().map(|it| Box::from(*it)).collect();
-        Grant {
-            who: vec![who.into()],
-            publish: boxed(publish),
-            subscribe: boxed(subscribe),
-            ..Grant::default()
+    fn grant(principal: &str, publish: &[&str], subscribe: &[&str]) -> AclRule {
+        let owned = |all: &[&str]| all.iter().map(ToString::to_string).collect();
+        AclRule {
+            principals: vec![weida_bridge::config::Parsed(principal.parse().unwrap())],
+            publish: owned(publish),
+            subscribe: owned(subscribe),
+            ..AclRule::default()
         }
     }
 
     #[test]
     fn amqp_11_the_first_grant_that_matches_decides_and_default_is_deny() {
-        let grants = Grants::new(
-            &[
-                grant("user:ann", &["/orders"], &[]),
-                grant("user:*", &["/orders*"], &["events/*"]),
-            ],
-            "amqp",
-        );
+        let grants = Grants(vec![
+            grant("user:ann", &["/orders"], &[]),
+            grant("user:*", &["/orders*"], &["events/*"]),
+        ]);
         let ann = Caller::user("ann");
         let bob = Caller::user("bob");
         assert!(grants.allow(&ann, "orders", Role::Sender));
@@ -84,12 +76,12 @@ mod tests {
 
     #[test]
     fn amqp_11_what_is_denied_is_taken_out_of_what_is_allowed() {
-        let all = Grant {
+        let all = AclRule {
             deny_publish: vec!["/orders/old*".into()],
             deny_subscribe: vec!["secret".into()],
-            ..grant("*", &["*"], &["*"])
+            ..grant("user:*", &["*"], &["*"])
         };
-        let (grants, ann) = (Grants::new(&[all], "amqp"), Caller::user("ann"));
+        let (grants, ann) = (Grants(vec![all]), Caller::user("ann"));
         assert!(grants.allow(&ann, "orders/new", Role::Sender));
         assert!(!grants.allow(&ann, "orders/older", Role::Sender));
         assert!(grants.allow(&ann, "orders/older", Role::Receiver));

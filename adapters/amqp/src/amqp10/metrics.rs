@@ -1,8 +1,26 @@
-//! Counters of one listener: atomics that the connections write and the gateway reads. [gateway 6]
+//! The metrics of one listener.
 
-use weida_bridge::metrics as general;
+use weida_bridge::metrics::{self as general, Counter, Gauge, MetricsScope};
 
-use crate::metrics::{Counter, Kind, Sample, Samples, labels};
+use crate::metrics;
+
+/// Declares the closed set of values of a label.
+macro_rules! labels {
+    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal,)+ }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum $name { $($(#[$each])* $variant),+ }
+
+        impl $name {
+            const ALL: &'static [Self] = &[$(Self::$variant),+];
+
+            /// Returns the label value.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $text),+ }
+            }
+        }
+    };
+}
 
 labels! {
     /// What a client was refused.
@@ -53,10 +71,10 @@ labels! {
 }
 
 /// Everything that is counted for one listener.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ListenerMetrics {
     /// Open connections.
-    pub sessions: Counter,
+    pub sessions: Gauge,
     /// Connections that were accepted.
     pub accepted: Counter,
     /// Messages of clients.
@@ -82,48 +100,43 @@ pub struct ListenerMetrics {
 }
 
 impl ListenerMetrics {
+    pub(super) fn new(listener: &str, scope: &MetricsScope) -> Self {
+        let scope = scope.with_label("listener", listener);
+        let refused = |op: RefusedOp, cause: Refusal| {
+            let scope = scope.with_labels(&[("op", op.as_str()), ("cause", cause.as_str())]);
+            scope.counter(&general::LISTENER_REFUSED)
+        };
+        Self {
+            sessions: scope.gauge(&general::LISTENER_SESSIONS),
+            accepted: scope.counter(&general::LISTENER_ACCEPTED),
+            received: scope.counter(&metrics::RECEIVED),
+            sent: scope.counter(&metrics::SENT),
+            released: scope.counter(&metrics::RELEASED),
+            returned: scope.counter(&metrics::RETURNED),
+            copies_dropped: scope.counter(&metrics::COPIES_DROPPED),
+            reply_undeliverable: scope.counter(&metrics::REPLY_UNDELIVERABLE),
+            reply_orphan: scope.counter(&metrics::REPLY_ORPHAN),
+            reserved_meta_removed: scope.counter(&metrics::RESERVED_META_REMOVED),
+            meta_left_out: scope.counter(&metrics::META_LEFT_OUT),
+            refused: std::array::from_fn(|op| {
+                std::array::from_fn(|cause| refused(RefusedOp::ALL[op], Refusal::ALL[cause]))
+            }),
+            closed: std::array::from_fn(|reason| {
+                let scope = scope.with_label("reason", Closed::ALL[reason].as_str());
+                scope.counter(&general::LISTENER_CLOSED)
+            }),
+        }
+    }
+
     /// Refusals of one kind for one reason.
     #[must_use]
     pub fn refused(&self, op: RefusedOp, why: Refusal) -> &Counter {
-        &self.refused[op.index()][why.index()]
+        &self.refused[op as usize][why as usize]
     }
 
     /// Connections that ended for one reason.
     #[must_use]
     pub fn closed(&self, why: Closed) -> &Counter {
-        &self.closed[why.index()]
-    }
-
-    /// Every value now, labelled with `listener`.
-    #[must_use]
-    pub fn snapshot(&self, listener: &str) -> Vec<Sample> {
-        let mut out = Samples::new(("listener", listener));
-        out.gauge(general::LISTENER_SESSIONS.name, self.sessions.get());
-        out.counter(general::LISTENER_ACCEPTED.name, &self.accepted, &[]);
-        for op in RefusedOp::ALL {
-            for why in Refusal::ALL {
-                let labels = [("op", op.as_str()), ("cause", why.as_str())];
-                let counter = self.refused(*op, *why);
-                out.counter(general::LISTENER_REFUSED.name, counter, &labels);
-            }
-        }
-        for why in Closed::ALL {
-            let labels = [("reason", why.as_str())];
-            out.counter(general::LISTENER_CLOSED.name, self.closed(*why), &labels);
-        }
-        for (name, counter) in [
-            ("received_total", &self.received),
-            ("sent_total", &self.sent),
-            ("released_total", &self.released),
-            ("returned_total", &self.returned),
-            ("copies_dropped_total", &self.copies_dropped),
-            ("reply_undeliverable_total", &self.reply_undeliverable),
-            ("reply_orphan_total", &self.reply_orphan),
-            ("reserved_meta_removed_total", &self.reserved_meta_removed),
-            ("meta_left_out_total", &self.meta_left_out),
-        ] {
-            out.amqp(name, Kind::Counter, counter.get(), &[]);
-        }
-        out.into_vec()
+        &self.closed[why as usize]
     }
 }

@@ -1,32 +1,33 @@
-//! A listener for AMQP 1.0 clients: they attach links to addresses, and the addresses are routes. [amqp 4]
+//! AMQP 1.0: the listener, and the [`client`] for brokers. A listener's addresses are its routes.
 //!
-//! | Question | Where |
+//! | Module | Job |
 //! | --- | --- |
-//! | Existing brokers, which we dial | [`client`] |
-//! | Which bytes? | [`codec`] |
-//! | What is legal when? | [`state`] |
-//! | Sockets, TLS, logins, the loop of one connection | `io` |
-//! | What of a link outlives its connection? | `termini` |
-//! | Who may do what? | `auth`, `grants` |
-//! | Which address is which route, and what becomes of a message | the crate's `bridge` |
-//! | What is it told, and what does it refuse? | [`config`] |
+//! | [`config`] | the configuration tables of the listener |
+//! | `adapter`, `component` | validation, and the interface to the gateway |
+//! | `server` | starts and stops a listener |
+//! | [`codec`] | encodes and decodes frames and messages |
+//! | [`state`] | the protocol's state machines |
+//! | `io` | sockets, logins and the task of one connection |
+//! | `termini` | links that outlive their connections |
+//! | `auth`, `grants` | principals and ACL rules |
 
 mod adapter;
 mod auth;
-mod certificates;
-#[cfg(feature = "amqp10")]
 pub mod client;
 pub mod codec;
+mod component;
 pub mod config;
 mod grants;
 mod io;
 mod metrics;
+mod server;
 pub mod state;
 pub(crate) mod termini;
 
-pub use adapter::{Bound, BoundAddr, Drained, Listeners};
-pub use certificates::{Certificates, Renewed};
+pub use adapter::Amqp10Listener;
+pub use component::ListenerHandle;
 pub use metrics::{Closed, ListenerMetrics, Refusal, RefusedOp};
+pub use server::Server;
 pub use termini::{KeptLink, Termini};
 
 pub(crate) use auth::Caller;

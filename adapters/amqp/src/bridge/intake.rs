@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use weida_bridge::metrics::Counter;
 use weida_bridge::{
     AckTag, DeliveryClass, DropCause, Envelope, MetaNames, Principal, Route, SessionRef,
     SourceHandle, Topic,
@@ -13,7 +14,7 @@ use super::message::{Crossing, ReplyTo};
 use super::names::AMQP;
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
-use crate::metrics::Counter;
+use crate::metrics::add;
 
 /// The kind of peer that sends the messages.
 #[derive(Clone, Copy)]
@@ -21,7 +22,6 @@ pub(super) enum Origin {
     /// A client of a listener.
     Client,
     /// A broker that the operator configured.
-    #[cfg(feature = "amqp10")]
     Broker {
         /// Returns whether a reply to this address would reach a management node.
         is_management: fn(&str) -> bool,
@@ -46,7 +46,6 @@ pub(super) struct Pushed {
     /// Where the reply goes, if it is a request.
     pub(super) reply_to: Option<ReplyTo>,
     /// The message's offset, if it is from a RabbitMQ stream.
-    #[cfg(feature = "amqp10")]
     pub(super) stream_offset: Option<i64>,
 }
 
@@ -88,7 +87,6 @@ impl Intake<'_> {
         };
         Pushed {
             reply_to,
-            #[cfg(feature = "amqp10")]
             stream_offset: message.as_ref().ok().and_then(stream_offset),
         }
     }
@@ -129,8 +127,8 @@ impl Intake<'_> {
         let left_out = crossing
             .fill(message, envelope)
             .map_err(|error| (DropCause::MetaTooLarge, error.to_string()))?;
-        self.reserved_meta_removed.add(left_out.reserved);
-        self.meta_left_out.add(left_out.others);
+        add(self.reserved_meta_removed, left_out.reserved);
+        add(self.meta_left_out, left_out.others);
         let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
         if size > limit {
             let why = format!("the payload has {size} bytes; max_message_bytes is {limit}");
@@ -141,7 +139,6 @@ impl Intake<'_> {
             .is_request
             .then(|| ReplyTo::of(&message.properties))
             .flatten();
-        #[cfg(feature = "amqp10")]
         if let (Origin::Broker { is_management }, Some(reply_to)) = (self.origin, &reply_to)
             && is_management(&reply_to.address)
         {
@@ -170,7 +167,6 @@ fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
     })
 }
 
-#[cfg(feature = "amqp10")]
 fn stream_offset(message: &Message) -> Option<i64> {
     match message
         .message_annotations

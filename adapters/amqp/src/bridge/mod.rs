@@ -17,25 +17,16 @@
 mod names;
 mod text;
 
-#[cfg(feature = "amqp10-listen")]
 mod clients;
-#[cfg(feature = "amqp10-listen")]
 mod intake;
-#[cfg(feature = "amqp10-listen")]
 mod message;
-#[cfg(feature = "amqp10")]
 mod node;
-#[cfg(feature = "amqp091")]
 mod queue;
-#[cfg(feature = "amqp091")]
 mod stream;
 
-#[cfg(feature = "amqp10-listen")]
 pub(crate) use clients::{
     Budget, Copies, Inlet, Inlets, Outflow, Owed, Questions, Said, Sender, Settled,
 };
 pub use names::{AMQP, reserved_routing_keys};
-#[cfg(feature = "amqp10")]
-pub(crate) use node::{NodeReader, NodeWriter, Served};
-#[cfg(feature = "amqp091")]
-pub(crate) use queue::{SidePublisher, Sink, Source, stores};
+pub(crate) use node::{NodeReader, NodeWriter, Served, rabbitmq_queue_address};
+pub(crate) use queue::{SidePublisher, Sink, Source};

@@ -14,7 +14,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, Space};
 /// assert_eq!(WEIDA.name_to(&AMQP, "a.%2A")?, "a.*");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const AMQP: Space = Space::new('.').one("*").rest("#").max_bytes(255);
+pub const AMQP: Space = weida_bridge::names::syntax::AMQP;
 
 /// Returns the routing keys that a route to `exchange` uses only if it names them.
 ///
@@ -32,6 +32,8 @@ pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
 pub(crate) const VIA: &str = "x-weida-via";
 /// The proved peer, as consumers see it.
 pub(crate) const PEER: &str = "x-weida-peer";
+/// The topic of a message whose routing key is the name of a queue.
+pub(crate) const TOPIC: &str = "x-weida-topic";
 /// Why a request got no answer.
 pub(crate) const ERROR: &str = "x-weida-error";
 

@@ -45,7 +45,6 @@ pub(crate) fn from_base64url(text: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-#[cfg(feature = "amqp091")]
 mod values {
     use std::borrow::Cow;
 
@@ -206,7 +205,6 @@ mod values {
     }
 }
 
-#[cfg(feature = "amqp091")]
 pub(crate) use values::{read, spell};
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! AMQP 1.0 bytes both ways: vectors, laws, hostile input, and a second implementation beside ours.
 
-#![cfg(feature = "amqp10-listen")]
 #![expect(
     clippy::unwrap_used,
     reason = "helpers of tests may panic like the tests they serve"

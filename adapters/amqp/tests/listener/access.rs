@@ -1,31 +1,35 @@
 //! Who gets in, and to which addresses. [amqp 11]
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
-use weida_amqp::amqp10::config::{AuthMethod, Config, Grant, Logins};
+use weida_amqp::amqp10::config::Config;
 use weida_amqp::amqp10::{Closed, Refusal, RefusedOp};
+use weida_bridge::auth::Logins;
+use weida_bridge::config::{AuthMethod, Count};
 use weida_bridge::{BoxFuture, MemoryFabric, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::client::Client;
-use crate::world::{PATIENCE, World, config};
+use crate::world::{PATIENCE, World, config, rule, time};
 
 /// Knows `ann` with the password `pw`.
 #[derive(Debug)]
-struct Ann;
+pub(crate) struct Ann;
 
 impl Logins for Ann {
     fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
         Box::pin(async move { (user, password) == ("ann", b"pw") })
     }
+
+    fn contains(&self, user: &str) -> bool {
+        user == "ann"
+    }
 }
 
 pub(crate) fn guarded() -> Config {
     let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].auth = vec![AuthMethod::Password];
-    config.listeners[0].logins = Some(Arc::new(Ann));
+    config.listener.common.auth = vec![AuthMethod::Password];
     config
 }
 
@@ -57,12 +61,8 @@ async fn amqp_b07_denied_and_unknown_addresses_look_alike() {
         fabric.add_ingress("open", Outcome::Receipt);
         fabric.add_ingress("secret", Outcome::Receipt);
         let mut config = config(&[("open", Pattern::Push), ("secret", Pattern::Push)]);
-        config.listeners[0].disclose = disclose;
-        config.grants = vec![Grant {
-            who: vec!["anonymous".into()],
-            publish: vec!["/open".into()],
-            ..Grant::default()
-        }];
+        config.listener.options.amqp.reveal_auth_errors = disclose;
+        config.acl = vec![rule("principals = ['anonymous']\npublish = ['/open']")];
         let world = World::start(fabric, config).await;
         let mut client = Client::connect(world.addr).await;
         let unknown = client.sender(0, "nowhere").await.unwrap_err();
@@ -109,8 +109,8 @@ async fn amqp_15_anonymous_clients_have_no_address_of_logins() {
     let fabric = MemoryFabric::new();
     fabric.add_ingress("in", Outcome::Receipt);
     let mut config = guarded();
-    config.listeners[0].auth.push(AuthMethod::Anonymous);
-    config.grants[0].who = vec!["user:*".into()];
+    config.listener.common.auth.push(AuthMethod::Anonymous);
+    config.acl[0].principals = rule("principals = ['user:*']").principals;
     let world = World::start(fabric, config).await;
     let mut nobody = Client::connect(world.addr).await;
     assert_eq!(
@@ -128,7 +128,7 @@ async fn amqp_b14_a_silent_stranger_is_thrown_out() {
     let fabric = MemoryFabric::new();
     fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].handshake_timeout = Duration::from_secs(1);
+    config.listener.common.handshake_timeout = Some(time(Duration::from_secs(1)));
     let world = World::start(fabric, config).await;
     let mut silent = Client::dial(world.addr).await;
     let mut other = Client::dial(world.addr).await;
@@ -144,8 +144,8 @@ async fn silent_connections_lock_nobody_out() {
     let fabric = MemoryFabric::new();
     fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].handshake_timeout = Duration::from_secs(600);
-    config.listeners[0].max_handshakes = 2;
+    config.listener.common.handshake_timeout = Some(time(Duration::from_secs(600)));
+    config.listener.max_handshakes = 2;
     let world = World::start(fabric, config).await;
     let mut silent = Vec::new();
     for _ in 0..3 {
@@ -193,7 +193,7 @@ async fn amqp_b14_many_clients_with_many_links() {
     fabric.add_ingress("in", Outcome::Receipt);
     fabric.add_egress("out", 1);
     let mut config = config(&[("in", Pattern::Push), ("out", Pattern::Pull)]);
-    config.listeners[0].max_connections_per_ip = 500;
+    config.listener.limits.max_connections_per_ip = Count::new(500);
     let world = World::start(fabric, config).await;
     let mut clients = Vec::new();
     for _ in 0..count {

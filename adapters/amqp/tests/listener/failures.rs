@@ -9,7 +9,8 @@ use futures_util::stream;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::Termini;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, Flow, Performative, SaslCode};
-use weida_amqp::amqp10::config::Logins;
+use weida_amqp::amqp10::config::DurableTerminus;
+use weida_bridge::auth::Logins;
 use weida_bridge::body::Length;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{BoxFuture, Fabric, MemoryFabric, MemoryStore, Outcome, Pattern};
@@ -19,7 +20,7 @@ use crate::client::{Client, message, payload};
 use crate::limits::fabric;
 use crate::reading::envelope;
 use crate::resuming::{durable, run, store};
-use crate::world::{PATIENCE, World, config};
+use crate::world::{PATIENCE, World, config, time};
 
 const IDLE: Duration = Duration::from_secs(2);
 
@@ -30,9 +31,11 @@ async fn amqp_16_cut_listener_releases_or_keeps_what_was_unsettled() {
         let fabric = MemoryFabric::new();
         let out = fabric.add_egress("out", 1);
         let mut config = config(&[("out", Pattern::Pull)]);
-        config.listeners[0].idle_timeout = IDLE;
-        config.listeners[0].durable_terminus = keeps;
-        config.listeners[0].anonymous_sessions = keeps;
+        config.listener.options.amqp.idle_timeout = time(IDLE);
+        if keeps {
+            config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
+        }
+        config.listener.options.anonymous_sessions = keeps;
         config.termini = Some(Termini::load(store()).await.unwrap());
         let world = World::start(fabric, config).await;
         let mut silent = Client::connect(world.addr).await;
@@ -85,13 +88,18 @@ impl Logins for Rotated {
     fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
         Box::pin(async move { !self.0.swap(true, Ordering::Relaxed) })
     }
+
+    fn contains(&self, _user: &str) -> bool {
+        true
+    }
 }
 
 #[tokio::test]
 async fn amqp_16_rotated_listener_keeps_who_is_in() {
-    let mut config = guarded();
-    config.listeners[0].logins = Some(Arc::new(Rotated::default()));
-    let world = World::start(fabric(), config).await;
+    let fabric = fabric();
+    let mut cx = fabric.context();
+    cx.logins = Arc::new(Rotated::default());
+    let world = World::start_on(fabric, cx, guarded()).await;
     let mut client = Client::connect_as(world.addr, b"\0ann\0pw").await.unwrap();
     assert_eq!(
         Client::login(world.addr, b"\0ann\0pw").await.1,
@@ -124,7 +132,7 @@ async fn a_body_whose_reader_has_no_room_is_aborted() {
     fabric.add_route("out", settings);
     let mut source = fabric.source(&"out".into()).unwrap();
     let mut config = config(&[("out", Pattern::Pull)]);
-    config.listeners[0].idle_timeout = IDLE;
+    config.listener.options.amqp.idle_timeout = time(IDLE);
     let world = World::start(fabric, config).await;
     let mut client = Client::connect(world.addr).await;
     let window = |incoming_window| {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::Performative;
+use weida_bridge::config::Count;
 use weida_bridge::{MemoryFabric, Outcome, Pattern};
 use weida_testkit::eventually_some;
 
@@ -43,7 +44,7 @@ async fn amqp_10_terms_are_announced() {
 #[tokio::test]
 async fn amqp_10_max_sessions_lets_the_next_client_wait() {
     let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].max_sessions = 2;
+    config.listener.common.max_sessions = Some(Count::new(2));
     let world = World::start(fabric(), config).await;
     let first = Client::connect(world.addr).await;
     let _second = Client::connect(world.addr).await;
@@ -61,7 +62,7 @@ async fn amqp_10_max_sessions_lets_the_next_client_wait() {
 #[tokio::test]
 async fn amqp_10_per_principal_there_are_so_many_connections() {
     let mut config = guarded();
-    config.listeners[0].max_connections_per_principal = 2;
+    config.listener.options.amqp.max_connections_per_principal = Count::new(2);
     let world = World::start(fabric(), config).await;
     let ann = || Client::connect_as(world.addr, b"\0ann\0pw");
     let (first, _second) = (ann().await.unwrap(), ann().await.unwrap());

@@ -1,6 +1,5 @@
 //! The listener with clients made of frames and weida in memory.
 
-#![cfg(feature = "amqp10-listen")]
 #![expect(
     clippy::unwrap_used,
     reason = "helpers of tests may panic like the tests they serve"

@@ -18,7 +18,7 @@ use weida_testkit::eventually;
 
 use crate::client::{Client, payload};
 use crate::reload::reload;
-use crate::world::{PATIENCE, World, config};
+use crate::world::{PATIENCE, World, config, time};
 
 pub(crate) fn envelope(payload: &str) -> Envelope {
     let topic = Topic::new(&WEIDA, "eu.new");
@@ -84,7 +84,7 @@ async fn start_route(payloads: &[&str], idle_timeout: Duration) -> (World, Sourc
     }
     source.acks(&mut Vec::new()).now_or_never();
     let mut config = config(&[("out", Pattern::Pull)]);
-    config.listeners[0].idle_timeout = idle_timeout;
+    config.listener.options.amqp.idle_timeout = time(idle_timeout);
     (World::start(fabric, config).await, source)
 }
 
@@ -334,7 +334,7 @@ async fn s8_30_durable_state_is_answered_truthfully_or_refused() {
         let fabric = MemoryFabric::new();
         let _out = fabric.add_egress("out", 8);
         let mut config = config(&[("out", Pattern::Pull)]);
-        config.listeners[0].strict_terminus = strict;
+        config.listener.options.amqp.strict_terminus = strict;
         let world = World::start(fabric, config).await;
         let mut client = Client::connect(world.addr).await;
         let answer = client.receiver_of(0, asked.clone()).await;

@@ -128,8 +128,8 @@ async fn amqp_4_an_anonymous_relay_sorts_its_messages() {
         let probes = ["a", "b", "secret"].map(|it| fabric.add_ingress(it, Outcome::Receipt));
         let routes = ["a", "b", "secret"].map(|it| (it, Pattern::Push));
         let mut config = config(&routes);
-        config.listeners[0].anonymous_relay = relays;
-        config.grants[0].deny_publish = vec!["secret".into()];
+        config.listener.options.amqp.anonymous_relay = relays;
+        config.acl[0].deny_publish = vec!["secret".into()];
         let world = World::start(fabric, config).await;
         let mut client = Client::connect(world.addr).await;
         let attached = client.attach(anywhere(0)).await;

@@ -10,6 +10,7 @@ use weida_amqp::amqp10::Termini;
 use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, Expiry, Performative, Role, Source, Target, Value,
 };
+use weida_amqp::amqp10::config::DurableTerminus;
 use weida_bridge::memory::EgressProbe;
 use weida_bridge::{DropCause, MemoryFabric, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
@@ -28,8 +29,8 @@ async fn run_with(termini: Arc<Termini>) -> (World, EgressProbe) {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     let mut config = config(&[("out", Pattern::Pull)]);
-    config.listeners[0].durable_terminus = true;
-    config.listeners[0].anonymous_sessions = true;
+    config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
+    config.listener.options.anonymous_sessions = true;
     config.termini = Some(termini);
     (World::start(fabric, config).await, out)
 }

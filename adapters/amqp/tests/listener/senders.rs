@@ -2,6 +2,7 @@
 
 use weida_amqp::amqp10::Termini;
 use weida_amqp::amqp10::codec::{Attach, DeliveryState, Expiry, Role, Source, Target, Value};
+use weida_amqp::amqp10::config::DurableTerminus;
 use weida_bridge::Pattern;
 
 use crate::client::{Client, message};
@@ -11,9 +12,11 @@ use crate::world::{World, config};
 
 async fn start(keeps: bool, strict: bool) -> World {
     let mut config = config(&[("in", Pattern::Push)]);
-    config.listeners[0].durable_terminus = keeps;
-    config.listeners[0].anonymous_sessions = keeps;
-    config.listeners[0].strict_terminus = strict;
+    if keeps {
+        config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
+    }
+    config.listener.options.anonymous_sessions = keeps;
+    config.listener.options.amqp.strict_terminus = strict;
     config.termini = Some(Termini::load(store()).await.unwrap());
     World::start(fabric(), config).await
 }

@@ -8,11 +8,16 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
-use weida_amqp::amqp10::config::{
-    AuthMethod, Config, EgressRoute, Grant, IngressRoute, ListenerConfig,
+use weida_amqp::amqp10::config::{Config, EgressRoute, IngressRoute, ListenerSettings};
+use weida_amqp::amqp10::{ListenerMetrics, Server};
+use weida_bridge::auth::AclRule;
+use weida_bridge::config::testing::section;
+use weida_bridge::config::{AuthMethod, Diagnostics, Time};
+use weida_bridge::{
+    AckOn, ComponentContext, DeliveryClass, MemoryFabric, Pattern, Route, RouteId, Template,
 };
-use weida_amqp::amqp10::{Drained, ListenerMetrics, Listeners};
-use weida_bridge::{AckOn, DeliveryClass, Fabric, MemoryFabric, Pattern, Route, RouteId, Template};
+
+use crate::access::Ann;
 
 /// Longest that a step may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -22,7 +27,7 @@ pub(crate) struct World {
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) addr: SocketAddr,
     stop: CancellationToken,
-    tasks: JoinSet<Drained>,
+    tasks: JoinSet<usize>,
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
@@ -39,30 +44,37 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     }
 }
 
+/// Parses an ACL rule.
+pub(crate) fn rule(toml: &str) -> AclRule {
+    section(toml).parse(&mut Diagnostics::default()).unwrap()
+}
+
+pub(crate) fn time<const MIN: u64, const MAX: u64>(duration: Duration) -> Time<MIN, MAX> {
+    Time::new(duration.as_millis().try_into().unwrap())
+}
+
 /// One listener for anybody; the addresses of its routes are their names.
 pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
-    let mut listener = ListenerConfig::new("amqp", "127.0.0.1:0".parse().unwrap());
-    listener.auth = vec![AuthMethod::Anonymous];
-    let grant = Grant {
-        who: vec!["anonymous".into(), "user:*".into()],
-        publish: vec!["*".into()],
-        subscribe: vec!["*".into()],
-        ..Grant::default()
-    };
+    let mut listener = ListenerSettings::new("amqp");
+    listener.common.auth = vec![AuthMethod::Anonymous];
     let mut config = Config {
-        listeners: vec![listener],
-        grants: vec![grant],
+        listener,
+        ingress: Vec::new(),
+        egress: Vec::new(),
+        acl: vec![rule(
+            "principals = ['anonymous', 'user:*']\npublish = ['*']\nsubscribe = ['*']",
+        )],
         drain_timeout: Duration::from_secs(5),
-        ..Config::default()
+        termini: None,
     };
     for (name, pattern) in routes {
         match pattern {
             Pattern::Publish | Pattern::Push | Pattern::Request => {
-                let made = IngressRoute::new(route(name, *pattern), "amqp", name);
+                let made = IngressRoute::new(route(name, *pattern), name);
                 config.ingress.push(made);
             }
             Pattern::Subscribe | Pattern::Pull | Pattern::Reply => {
-                let made = EgressRoute::new(route(name, *pattern), "amqp", name);
+                let made = EgressRoute::new(route(name, *pattern), name);
                 let fans_out = *pattern == Pattern::Subscribe;
                 config.egress.push(EgressRoute { fans_out, ..made });
             }
@@ -74,23 +86,25 @@ pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
 impl World {
     /// The routes have to be in the fabric already.
     pub(crate) async fn start(fabric: MemoryFabric, config: Config) -> Self {
-        Self::start_on(fabric.clone(), Arc::new(fabric), config).await
+        let mut cx = fabric.context();
+        cx.logins = Arc::new(Ann);
+        Self::start_on(fabric, cx, config).await
     }
 
-    /// Starts a listener for `routes`, which may be a later configuration of `fabric`.
+    /// Starts a listener in `cx`, which may be a later configuration of `fabric`.
     pub(crate) async fn start_on(
         fabric: MemoryFabric,
-        routes: Arc<dyn Fabric>,
+        cx: ComponentContext,
         config: Config,
     ) -> Self {
-        let listeners = Listeners::new(config, routes).unwrap();
-        let bound = listeners.bind().await.unwrap();
-        let addr = bound.local_addrs()[0].at;
-        let metrics = Arc::clone(&bound.metrics()[0].1);
+        let server = Server::new(config, &cx).unwrap();
+        let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());
+        let metrics = Arc::clone(server.metrics());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let token = stop.clone();
-        tasks.spawn(async move { bound.run(token).await.unwrap() });
+        tasks.spawn(async move { server.run(socket, token).await.unwrap() });
         Self {
             fabric,
             metrics,
@@ -108,6 +122,6 @@ impl World {
     pub(crate) async fn stop(mut self) -> usize {
         self.stop.cancel();
         let ended = timeout(PATIENCE, self.tasks.join_next()).await;
-        ended.unwrap().unwrap().unwrap().cut_connections
+        ended.unwrap().unwrap().unwrap()
     }
 }

@@ -8,7 +8,7 @@ use weida_amqp::amqp10::codec::{
     Attach, DeliveryState, ErrorBody, Message, SaslCode, Section, Source, Target,
 };
 use weida_amqp::amqp10::state::{Accepted, Connection, Delivery, Event, LinkId, Terms};
-use weida_amqp::amqp091::BrokerAddr;
+use weida_net::BrokerUrl;
 
 use crate::world::PATIENCE;
 
@@ -19,9 +19,9 @@ impl Broker {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
 
-    pub(crate) fn addr(&self) -> BrokerAddr {
+    pub(crate) fn addr(&self) -> BrokerUrl {
         let at = self.0.local_addr().unwrap();
-        format!("amqp://{at}").parse().unwrap()
+        weida_amqp::URLS.parse(&format!("amqp://{at}")).unwrap()
     }
 
     /// The next connection, before anybody said anything.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody};
-use weida_amqp::amqp091::Ended;
+use weida_bridge::config::Time;
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Pattern};
 use weida_testkit::eventually;
 
@@ -34,7 +34,7 @@ async fn amqp_16_stopped_node_is_read_again() {
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     assert_eq!((probe.seen(), world.metrics.settle_stale.get()), (2, 1));
-    assert_eq!(world.metrics.ended(Ended::Refused).get(), 1);
+    assert_eq!(world.metrics.status.disconnects("refused").get(), 1);
     drop(peer);
     world.stop().await;
 }
@@ -46,7 +46,9 @@ async fn amqp_16_cut_node_is_given_up_after_the_idle_timeout() {
     let probe = fabric.add_egress("out", 1);
     let broker = Broker::start().await;
     let (sinks, begun) = (vec![sink(Pattern::Pull)], Instant::now());
-    let world = World::start_with(fabric, &broker, vec![], sinks, |it| it.idle_timeout = IDLE);
+    let world = World::start_with(fabric, &broker, vec![], sinks, |hub| {
+        hub.amqp.idle_timeout = Time::new(IDLE.as_secs() * 1000)
+    });
     let mut silent = broker.accept().await;
     silent.attached().await;
     let settled = probe.push(envelope("a", "1"));

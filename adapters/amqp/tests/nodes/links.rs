@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode};
-use weida_amqp::amqp091::{BrokerState, Ended};
+use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
 
@@ -37,7 +37,7 @@ async fn amqp_b02_a_refused_link_is_a_fault_of_its_route_with_a_reason() {
     };
     assert!(eventually(failed, PATIENCE).await);
     // The broker is there all the same.
-    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    assert_eq!(world.metrics.status.snapshot().state, BrokerState::Running);
     // This one says nothing at all. [amqp 20 B-24]
     let mut peer = broker.accept().await;
     peer.asked().await;
@@ -80,7 +80,7 @@ async fn amqp_20_25_a_stolen_link_stays_stolen() {
     // An operator's word reaches it, and one that runs as well.
     let mut peers = vec![peer];
     for _ in 0..2 {
-        (world.reconnect)();
+        world.metrics.status.request_reconnect();
         let mut peer = broker.accept().await;
         peer.attached().await;
         let here = || world.fabric.state_of("out") == Some(ConnectionState::Connected);
@@ -99,7 +99,7 @@ async fn amqp_16_a_refused_login_needs_an_operator() {
     let broker = Broker::start().await;
     let world = World::start(fabric, &broker, vec![source(Pattern::Push)], vec![]);
     drop(broker.accept_with(SaslCode::Auth).await);
-    let broken = || world.metrics.status().state == BrokerState::Broken;
+    let broken = || world.metrics.status.snapshot().state == BrokerState::Broken;
     assert!(eventually(broken, PATIENCE).await);
     let again = timeout(Duration::from_millis(200), broker.raw()).await;
     assert!(again.is_err(), "it came back at once");
@@ -121,8 +121,8 @@ async fn amqp_17_whoever_speaks_something_else_is_tried_again() {
         let mut stream = broker.raw().await;
         stream.write_all(said).await.unwrap();
         // Held open, so that it is the words that end it.
-        let ended = world.metrics.ended(Ended::Lost).get();
-        let more = || world.metrics.ended(Ended::Lost).get() > ended;
+        let ended = world.metrics.status.disconnects("lost").get();
+        let more = || world.metrics.status.disconnects("lost").get() > ended;
         assert!(eventually(more, PATIENCE).await, "{said:?}");
     }
     let mut peer = broker.accept().await;

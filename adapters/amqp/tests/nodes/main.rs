@@ -1,6 +1,5 @@
 //! The client of 1.0 brokers with brokers that do what a test says, and weida in memory.
 
-#![cfg(feature = "amqp10")]
 #![expect(
     clippy::unwrap_used,
     reason = "helpers of tests may panic like the tests they serve"

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{DeliveryState, ReceiverSettleMode, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::state::Event;
+use weida_bridge::config::Count;
 use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Refusal,
@@ -167,10 +168,8 @@ async fn amqp_9_credit_is_the_room_of_the_route() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let broker = Broker::start().await;
-    let config = NodeSource {
-        credit: 2,
-        ..source(Pattern::Push)
-    };
+    let mut config = source(Pattern::Push);
+    config.table.credit = Count::new(2);
     let world = World::start(fabric, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
     let (link, _) = peer.attached().await;
@@ -220,10 +219,8 @@ async fn amqp_4_the_broker_settles_second_where_the_route_says_so() {
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", Outcome::Receipt);
     let broker = Broker::start().await;
-    let config = NodeSource {
-        settles_second: true,
-        ..source(Pattern::Push)
-    };
+    let mut config = source(Pattern::Push);
+    config.table.settle = weida_amqp::amqp10::config::SettleMode::Second;
     let world = World::start(fabric, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
     let (link, asked) = peer.attached().await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
 use weida_amqp::amqp10::state::{Event, LinkId};
+use weida_bridge::config::Count;
 use weida_bridge::{DeliveryClass, DropCause, MemoryFabric, Outcome, Pattern, Reply};
 
 use crate::broker::{Broker, Peer, message, payload};
@@ -147,7 +147,7 @@ async fn amqp_7_more_requesters_than_channels_get_their_answers() {
         let _probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
         let broker = Broker::start().await;
         let mut config = source(Pattern::Request);
-        config.credit = 64;
+        config.table.credit = Count::new(64);
         config.route.timeout = Some(Duration::from_secs(2));
         let world = World::start(fabric, &broker, vec![config], vec![]);
         let mut peer = broker.accept().await;
@@ -200,10 +200,8 @@ async fn amqp_9_amqp_n23_answers_that_nobody_takes_hold_up_the_next_requests() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
     let broker = Broker::start().await;
-    let mut config = NodeSource {
-        credit: 2,
-        ..source(Pattern::Request)
-    };
+    let mut config = source(Pattern::Request);
+    config.table.credit = Count::new(2);
     config.route.delivery = DeliveryClass::AtMostOnce;
     let world = World::start(fabric, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;

@@ -9,9 +9,10 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
-use weida_amqp::amqp091::BrokerMetrics;
+use weida_amqp::metrics::BrokerMetrics;
+use weida_bridge::config::Time;
 use weida_bridge::{
-    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Pattern, Reconnect, Route, RouteId,
+    AckOn, ComponentContext, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };
 
@@ -23,7 +24,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
     pub(crate) metrics: Arc<BrokerMetrics>,
-    pub(crate) reconnect: Box<dyn Fn()>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -49,12 +49,12 @@ pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {
 
 /// A route `in` that reads the node `orders`.
 pub(crate) fn source(pattern: Pattern) -> NodeSource {
-    NodeSource::new(route("in", pattern), "hub", "orders")
+    NodeSource::new(route("in", pattern), "orders")
 }
 
 /// A route `out` that writes to the node `events`.
 pub(crate) fn sink(pattern: Pattern) -> NodeSink {
-    NodeSink::new(route("out", pattern), "hub", "events")
+    NodeSink::new(route("out", pattern), "events")
 }
 
 impl World {
@@ -75,37 +75,31 @@ impl World {
         sinks: Vec<NodeSink>,
         change: fn(&mut Broker),
     ) -> Self {
-        let routes = Arc::new(fabric.clone());
+        let routes = fabric.context();
         Self::start_on(fabric, routes, broker, (sources, sinks), change)
     }
 
     /// Starts a connector for `routes`, which may be a later configuration of `fabric`.
     pub(crate) fn start_on(
         fabric: MemoryFabric,
-        routes: Arc<dyn Fabric>,
+        routes: ComponentContext,
         broker: &broker::Broker,
         (sources, sinks): (Vec<NodeSource>, Vec<NodeSink>),
         change: fn(&mut Broker),
     ) -> Self {
-        let mut hub = Broker {
-            attach_timeout: Duration::from_millis(300),
-            reconnect: Reconnect {
-                min: Duration::from_millis(1),
-                max: Duration::from_millis(10),
-                jitter: 0.0,
-            },
-            ..Broker::new("hub", broker.addr())
-        };
+        let mut hub = Broker::new("hub", broker.addr());
+        hub.amqp.attach_timeout = Time::new(300);
+        hub.common.reconnect.min = Time::new(1);
+        hub.common.reconnect.max = Time::new(10);
         change(&mut hub);
         let config = ConnectorConfig {
-            brokers: vec![hub],
+            broker: hub,
             sources,
             sinks,
             drain_timeout: Duration::from_secs(5),
         };
-        let connector = Connector::new(config, routes).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
-        let reconnect = Box::new(connector.reconnect());
+        let connector = Connector::new(config, &routes).unwrap();
+        let metrics = Arc::clone(connector.metrics());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let token = stop.clone();
@@ -113,7 +107,6 @@ impl World {
         Self {
             fabric,
             metrics,
-            reconnect,
             stop,
             tasks,
         }

@@ -23,10 +23,8 @@ async fn amqp_b04_outcomes_of_the_broker_are_told_to_the_sender() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let broker = Broker::start().await;
-    let config = NodeSink {
-        stored: true,
-        ..sink(Pattern::Pull)
-    };
+    let mut config = sink(Pattern::Pull);
+    config.table.sink_durability = Some(weida_amqp::Durability::Stored);
     let world = World::start(fabric, &broker, vec![], vec![config]);
     let mut peer = broker.accept().await;
     let (_, asked) = peer.attached().await;
@@ -251,7 +249,7 @@ async fn amqp_b03_a_message_without_outcome_goes_out_again_on_the_next_connectio
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
     all_acknowledged(&mut source).await;
     assert_eq!(world.metrics.republished.get(), 1);
-    assert_eq!(world.metrics.connects.get(), 2);
+    assert_eq!(world.metrics.status.snapshot().connects, 2);
     drop(peer);
     world.stop().await;
 }
@@ -330,7 +328,7 @@ async fn broker_that_withdraws_its_credit_gets_no_second_copy() {
     accept(&mut peer, "2").await;
     peer.settle(link, &first, DeliveryState::Accepted).await;
     all_acknowledged(&mut source).await;
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.metrics.status.snapshot().connects, 1);
 }
 
 #[tokio::test]

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp091::{Broker, BrokerState, Ended};
+use weida_amqp::amqp091::Broker;
+use weida_bridge::config::Time;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal};
 use weida_testkit::eventually;
 
@@ -16,7 +18,7 @@ fn envelope() -> Envelope {
 }
 
 fn hasty(broker: &mut Broker) {
-    broker.heartbeat = Duration::from_secs(1);
+    broker.amqp.heartbeat = Time::new(1000);
 }
 
 #[tokio::test]
@@ -70,7 +72,7 @@ async fn amqp_16_stopped_consume_amqp_17_after_close_amqp_20_07_nothing_old_is_h
     peer.deliver(1, &[]).await;
     assert_eq!(peer.settled().await, Settled::Ack(1));
     assert_eq!((probe.seen(), world.metrics.settle_stale.get()), (2, 1));
-    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    assert_eq!(world.metrics.status.snapshot().state, BrokerState::Running);
     world.end(peer).await;
 }
 
@@ -93,7 +95,7 @@ async fn amqp_16_cut_consume_amqp_20_04_an_idle_reader_notices_silence() {
     let (mut world, _probe) = World::reading(hasty).await;
     let _silent = world.peer().await;
     let peer = world.peer().await;
-    assert!(world.metrics.ended(Ended::Lost).get() >= 1);
+    assert!(world.metrics.status.disconnects("lost").get() >= 1);
     world.end(peer).await;
 }
 

@@ -1,6 +1,5 @@
 //! The client of 0-9-1 brokers with brokers made of bytes, which do what no real one can be asked to, and weida in memory.
 
-#![cfg(feature = "amqp091")]
 #![expect(
     clippy::unwrap_used,
     reason = "helpers of tests may panic like the tests they serve"

@@ -6,7 +6,8 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_amqp::amqp091::BrokerState;
+use weida_bridge::config::Size;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{AckAction, DropCause, Envelope, MemoryFabric, SourceHandle};
 use weida_testkit::eventually;
 
@@ -239,7 +240,8 @@ async fn blocked_connection_gets_no_second_copy() {
 /// The frame would close the connection, which other routes share.
 #[tokio::test]
 async fn headers_larger_than_a_frame_are_dead_lettered() {
-    let (mut world, mut source) = World::with_sink(|broker| broker.frame_max = 8192).await;
+    let (mut world, mut source) =
+        World::with_sink(|broker| broker.amqp.frame_max = Size::new(8192)).await;
     let mut peer = world.peer().await;
     let with_header = |body, size| {
         let mut envelope = message("a", body);
@@ -346,7 +348,7 @@ async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() 
     world.is_full.store(true, Ordering::SeqCst);
     drop(own);
     assert_eq!(serve(&mut shared, &mut source, |_| None).await.0, ["0"]);
-    assert_eq!(world.metrics.status().state, BrokerState::Running);
+    assert_eq!(world.metrics.status.snapshot().state, BrokerState::Running);
     world.end(shared).await;
 }
 

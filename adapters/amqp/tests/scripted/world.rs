@@ -9,16 +9,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_amqp::AMQP;
 use weida_amqp::amqp091::{
-    Broker, BrokerMetrics, Connector, ConnectorConfig, ExchangeSink, QueueSource, ReplyVia,
-    Topology,
+    Broker, Connector, ConnectorConfig, ExchangeSink, QueueSource, ReplyVia, Topology,
 };
+use weida_amqp::metrics::BrokerMetrics;
+use weida_amqp::{AMQP, URLS};
 use weida_bridge::engine::{DeadLetterTarget, RouteSettings};
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
-    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Outcome, Route, RouteId, SinkHandle,
-    SourceHandle, Template, Topic,
+    AckOn, ComponentContext, DeliveryClass, Envelope, Fabric, MemoryFabric, Outcome, Route,
+    RouteId, SinkHandle, SourceHandle, Template, Topic,
 };
 use weida_testkit::eventually;
 
@@ -57,23 +57,19 @@ pub(crate) fn message(routing_key: &str, body: &str) -> Envelope {
     )
 }
 
-fn source_config(change: fn(&mut QueueSource)) -> ConnectorConfig {
-    let mut source = QueueSource::new(route(), "b", "orders");
+type Ends = (Vec<QueueSource>, Vec<ExchangeSink>);
+
+fn source_config(change: fn(&mut QueueSource)) -> Ends {
+    let mut source = QueueSource::new(route(), "orders");
     source.topology = Topology::Off;
     change(&mut source);
-    ConnectorConfig {
-        sources: vec![source],
-        ..ConnectorConfig::default()
-    }
+    (vec![source], Vec::new())
 }
 
-fn sink_config() -> ConnectorConfig {
-    let mut sink = ExchangeSink::new(route(), "b", "events");
+fn sink_config() -> Ends {
+    let mut sink = ExchangeSink::new(route(), "events");
     sink.topology = Topology::Off;
-    ConnectorConfig {
-        sinks: vec![sink],
-        ..ConnectorConfig::default()
-    }
+    (Vec::new(), vec![sink])
 }
 
 /// Returns a fabric with a route that retries and stores dead letters.
@@ -129,9 +125,9 @@ impl World {
     pub(crate) async fn with_two_sinks() -> (Self, [SourceHandle; 2]) {
         let (fabric, mut config) = (real_route(), sink_config());
         add_real_route(&fabric, "other");
-        let mut other = config.sinks[0].clone();
+        let mut other = config.1[0].clone();
         other.route.id = RouteId::new("other");
-        config.sinks.push(other);
+        config.1.push(other);
         let sources = ["r", "other"].map(|name| fabric.source(&name.into()).unwrap());
         (Self::start(fabric, config, |_| {}).await, sources)
     }
@@ -145,7 +141,7 @@ impl World {
 
     /// Answers come to a queue of the connection.
     pub(crate) async fn asking() -> (Self, EgressProbe) {
-        let (fabric, mut config) = (MemoryFabric::new(), ConnectorConfig::default());
+        let (fabric, mut config) = (MemoryFabric::new(), Ends::default());
         let probe = fabric.add_egress("r", 1);
         let route = Route {
             delivery: DeliveryClass::AtMostOnce,
@@ -153,10 +149,10 @@ impl World {
             is_request: true,
             ..route()
         };
-        config.sinks.push(ExchangeSink {
+        config.1.push(ExchangeSink {
             topology: Topology::Off,
             reply: ReplyVia::Exclusive,
-            ..ExchangeSink::new(route, "b", "price")
+            ..ExchangeSink::new(route, "price")
         });
         (Self::start(fabric, config, |_| {}).await, probe)
     }
@@ -172,24 +168,28 @@ impl World {
         Self::start_on(self.fabric, routes, sink_config(), |_| {}).await
     }
 
-    async fn start(fabric: MemoryFabric, config: ConnectorConfig, change: fn(&mut Broker)) -> Self {
-        Self::start_on(fabric.clone(), Arc::new(fabric), config, change).await
+    async fn start(fabric: MemoryFabric, config: Ends, change: fn(&mut Broker)) -> Self {
+        Self::start_on(fabric.clone(), fabric.context(), config, change).await
     }
 
     async fn start_on(
         fabric: MemoryFabric,
-        routes: Arc<dyn Fabric>,
-        mut config: ConnectorConfig,
+        cx: ComponentContext,
+        (sources, sinks): Ends,
         change: fn(&mut Broker),
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("amqp://{}", listener.local_addr().unwrap());
-        let mut broker = Broker::new("b", url.parse().unwrap());
+        let mut broker = Broker::new("b", URLS.parse(&url).unwrap());
         change(&mut broker);
-        config.brokers.push(broker);
-        config.drain_timeout = PATIENCE / 2;
-        let connector = Connector::new(config, routes).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
+        let config = ConnectorConfig {
+            broker,
+            sources,
+            sinks,
+            drain_timeout: PATIENCE / 2,
+        };
+        let connector = Connector::new(config, &cx).unwrap();
+        let metrics = Arc::clone(connector.metrics());
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (ready, peers) = mpsc::channel(1);
         let token = stop.clone();

@@ -1,6 +1,5 @@
 //! The rules of a connection, with a client made of frames and a clock in the hand.
 
-#![cfg(feature = "amqp10-listen")]
 #![expect(
     clippy::unwrap_used,
     reason = "helpers of tests may panic like the tests they serve"

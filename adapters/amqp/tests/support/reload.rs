@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use weida_bridge::engine::{Ends, RouteSettings};
-use weida_bridge::{Fabric, FabricError, MemoryFabric, RouteId, SinkHandle, SourceHandle};
+use weida_bridge::{
+    ComponentContext, Fabric, FabricError, MemoryFabric, RouteId, SinkHandle, SourceHandle,
+};
 
 #[derive(Debug)]
 struct Reloaded(Ends);
@@ -18,9 +20,9 @@ impl Fabric for Reloaded {
     }
 }
 
-/// Activates new settings for `route`, and returns the fabric for the next adapter.
-pub(crate) fn reload(fabric: &MemoryFabric, route: &str) -> Arc<dyn Fabric> {
+/// Activates new settings for `route`, and returns the context for the next adapter.
+pub(crate) fn reload(fabric: &MemoryFabric, route: &str) -> ComponentContext {
     let ends = fabric.route(route).prepare(RouteSettings::default());
     ends.activate();
-    Arc::new(Reloaded(ends))
+    ComponentContext::new(Arc::new(Reloaded(ends)))
 }

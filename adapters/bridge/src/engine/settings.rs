@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use super::rate::RateLimiter;
 
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
@@ -110,7 +113,8 @@ pub struct RequestSettings {
 }
 
 /// What happens to a message that finds the route full.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum Overflow {
     /// It waits at the source.
     Block,
@@ -125,19 +129,21 @@ pub enum Overflow {
 }
 
 /// Which messages keep their order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum Ordering {
     /// Nothing is configured. Messages of one key keep their order if the sink preserves it.
     #[default]
     None,
     /// Messages of one key keep their order, at the cost of a round trip each if necessary.
     PerKey,
-    /// Like `PerKey`, with one key for all messages.
+    /// Like `per-key`, with one key for all messages.
     Total,
 }
 
 /// What happens to a message that has no subscriber.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum Unroutable {
     /// It waits for a subscriber.
     Retry,
@@ -147,6 +153,7 @@ pub enum Unroutable {
     Drop,
     /// It is counted as filtered, which is normal for publish/subscribe. A message that was spooled
     /// or already sent to a subscriber waits instead.
+    #[serde(skip)]
     Filter,
 }
 

@@ -42,7 +42,7 @@ use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
 use super::{ConnectionState, Span};
 use crate::envelope::Envelope;
-use crate::metrics::Histogram;
+use crate::metrics::LatencyCounts;
 use crate::outcome::{Outcome, Reason};
 use crate::route::RouteId;
 use crate::source::{Ack, AckTag};
@@ -113,8 +113,8 @@ pub(crate) struct RouteCore {
     may_expire: bool,
 
     counters: Counters,
-    latency: Histogram,
-    attempt_time: Histogram,
+    latency: LatencyCounts,
+    attempt_time: LatencyCounts,
     last_input: Option<Instant>,
     last_delivery: Option<Instant>,
     last_failure: Option<(Instant, Reason)>,
@@ -317,8 +317,8 @@ impl RouteCore {
             next_tick: None,
             may_expire: false,
             counters,
-            latency: Histogram::default(),
-            attempt_time: Histogram::default(),
+            latency: LatencyCounts::default(),
+            attempt_time: LatencyCounts::default(),
             last_input: None,
             last_delivery: None,
             last_failure: None,
@@ -452,7 +452,7 @@ impl RouteCore {
         }
     }
 
-    pub(crate) const fn histograms(&self) -> [&Histogram; 2] {
+    pub(crate) const fn histograms(&self) -> [&LatencyCounts; 2] {
         [&self.latency, &self.attempt_time]
     }
 

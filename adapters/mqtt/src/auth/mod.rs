@@ -17,7 +17,6 @@ use weida_bridge::Principal;
 
 pub(crate) use caller::Caller;
 pub(crate) use certificate::ClientCertificate;
-pub use password::PasswordFileError;
 pub(crate) use password::{PasswordFile, Passwords};
 
 use crate::config::AuthMethod;

@@ -19,8 +19,7 @@ use super::workspace::Workspaces;
 
 /// A password file that cannot be trusted; nothing of it is used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum PasswordFileError {
+pub(crate) enum PasswordFileError {
     /// The file cannot be read.
     #[error("cannot be read")]
     Read(#[from] std::io::Error),
@@ -255,7 +254,7 @@ impl Passwords {
             let known = self.file.verifier(user);
             known.unwrap_or_else(|| {
                 let like = Verifier::parse(self.one_like(user));
-                Verifier::of_nobody(&self.mask, user, like.as_ref())
+                Verifier::decoy(&self.mask, user, like.as_ref())
             })
         })
     }
@@ -408,7 +407,7 @@ mod tests {
     #[cfg(feature = "scram")]
     #[test]
     fn mqtt_9_3_nobody_has_the_same_salt_after_a_restart() {
-        let file = format!("ann:{}\n", crate::scram_hash("x").unwrap());
+        let file = format!("ann:{}\n", weida_bridge::auth::scram::hash("x").unwrap());
         let shown = || {
             let (_, answer) = passwords(&file, 1).challenge(b"n,,n=bob,r=abc").unwrap();
             let (_nonce, rest) = answer.split_once(',').unwrap();

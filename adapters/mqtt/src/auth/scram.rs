@@ -2,120 +2,17 @@
 //!
 //! Texts of the method and the mathematics, no packets. Of a password only a [`Verifier`] is stored: whoever reads it cannot log in.
 
-use std::num::NonZeroU32;
-
-use argon2::password_hash::{Ident, Output, ParamsString, PasswordHash, SaltString};
 use data_encoding::BASE64;
-use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
+pub(crate) use weida_bridge::auth::scram::Verifier;
+use weida_bridge::auth::scram::{Key, sign};
 
 use super::password::same;
 
 /// How CONNECT and AUTH call it.
 pub(crate) const METHOD: &str = "SCRAM-SHA-256";
-/// How a password file calls it.
-const ALGORITHM: &str = "scram-sha-256";
-/// Rounds of a new verifier: about 10 ms of the client's processor.
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).unwrap();
-/// The standard's least, and what no client would wait for.
-const SENSIBLE_ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=10_000_000;
 /// Longest text of a client that is looked at.
 const MAX_TEXT_BYTES: usize = 1024;
-
-type Key = [u8; 32];
-
-/// What is stored of a password.
-#[derive(Clone)]
-pub(crate) struct Verifier {
-    iterations: u32,
-    salt: Vec<u8>,
-    stored_key: Key,
-    server_key: Key,
-}
-
-impl Verifier {
-    /// Reads `$scram-sha-256$i=ROUNDS$SALT$KEYS`; `None` for anything else.
-    pub(crate) fn parse(hash: &str) -> Option<Self> {
-        let hash = PasswordHash::new(hash).ok()?;
-        let mut salt = [0; 64];
-        let keys = hash.hash?;
-        let (stored_key, server_key) = keys.as_bytes().split_first_chunk()?;
-        let iterations = hash.params.get_decimal("i")?;
-        let sensible =
-            hash.algorithm.as_str() == ALGORITHM && SENSIBLE_ITERATIONS.contains(&iterations);
-        sensible.then_some(())?;
-        Some(Self {
-            iterations,
-            salt: hash.salt?.decode_b64(&mut salt).ok()?.to_vec(),
-            stored_key: *stored_key,
-            server_key: server_key.try_into().ok()?,
-        })
-    }
-
-    /// Whether a password that was said in clear is the one.
-    pub(crate) fn matches(&self, password: &[u8]) -> bool {
-        let prepared = std::str::from_utf8(password)
-            .ok()
-            .and_then(|password| stringprep::saslprep(password).ok());
-        let (Some(password), Some(iterations)) = (prepared, NonZeroU32::new(self.iterations))
-        else {
-            return false;
-        };
-        let key = sign(&salted(&password, &self.salt, iterations), b"Server Key");
-        same(&key, &self.server_key)
-    }
-
-    /// A verifier that no proof fits, the same each time for one name, with as many rounds as that of a user who exists: nobody
-    /// learns which users there are.
-    pub(crate) fn of_nobody(secret: &Key, user: &str, like: Option<&Self>) -> Self {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        let salt = hmac::sign(&key, user.as_bytes());
-        Self {
-            iterations: match like {
-                Some(like) => like.iterations,
-                None => ITERATIONS.get(),
-            },
-            salt: salt.as_ref()[..16].to_vec(),
-            stored_key: rand::random(),
-            server_key: rand::random(),
-        }
-    }
-}
-
-/// The line of a password file, behind the user's name, that lets SCRAM check `password`.
-///
-/// `None` when it holds characters that the method does not take.
-#[must_use]
-pub fn scram_hash(password: &str) -> Option<String> {
-    let salt: [u8; 16] = rand::random();
-    let password = stringprep::saslprep(password).ok()?;
-    let salted = salted(&password, &salt, ITERATIONS);
-    let stored_key = Sha256::digest(sign(&salted, b"Client Key"));
-    let keys = [&stored_key[..], &sign(&salted, b"Server Key")].concat();
-    let mut params = ParamsString::new();
-    params.add_decimal("i", ITERATIONS.get()).ok()?;
-    let salt = SaltString::encode_b64(&salt).ok()?;
-    let hash = PasswordHash {
-        algorithm: Ident::new(ALGORITHM).ok()?,
-        version: None,
-        params,
-        salt: Some(salt.as_salt()),
-        hash: Some(Output::new(&keys).ok()?),
-    };
-    Some(hash.to_string())
-}
-
-/// Whether `hash` is such a line.
-#[must_use]
-pub fn is_scram_hash(hash: &str) -> bool {
-    Verifier::parse(hash).is_some()
-}
-
-/// Whether `hash` is such a line, made of `password`.
-#[must_use]
-pub fn scram_verify(hash: &str, password: &str) -> bool {
-    Verifier::parse(hash).is_some_and(|verifier| verifier.matches(password.as_bytes()))
-}
 
 /// An exchange that waits for the client's proof.
 pub(crate) struct Challenge {
@@ -200,26 +97,6 @@ impl Challenge {
     }
 }
 
-fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> Key {
-    let mut salted = Key::default();
-    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
-    pbkdf2::derive(
-        algorithm,
-        iterations,
-        salt,
-        password.as_bytes(),
-        &mut salted,
-    );
-    salted
-}
-
-fn sign(key: &Key, text: &[u8]) -> Key {
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text);
-    let mut signature = Key::default();
-    signature.copy_from_slice(tag.as_ref());
-    signature
-}
-
 fn text(bytes: &[u8]) -> Option<&str> {
     let short = bytes.len() <= MAX_TEXT_BYTES;
     std::str::from_utf8(bytes).ok().filter(|_| short)
@@ -253,14 +130,7 @@ mod tests {
 
     fn pencil(_: &str) -> Verifier {
         let salt = BASE64.decode(SALT.as_bytes()).unwrap();
-        let salted = salted("pencil", &salt, NonZeroU32::new(4096).unwrap());
-        let stored_key = Sha256::digest(sign(&salted, b"Client Key"));
-        Verifier {
-            iterations: 4096,
-            salt,
-            stored_key: stored_key.into(),
-            server_key: sign(&salted, b"Server Key"),
-        }
+        Verifier::new("pencil", salt, 4096.try_into().unwrap()).unwrap()
     }
 
     fn begin(first: &str) -> Option<(Challenge, String)> {
@@ -312,7 +182,7 @@ mod tests {
 
     #[test]
     fn mqtt_9_3_a_stored_line_is_read_back() {
-        let line = scram_hash("pencil").unwrap();
+        let line = weida_bridge::auth::scram::hash("pencil").unwrap();
         let verifier = Verifier::parse(&line).unwrap();
         assert!(verifier.matches(b"pencil") && !verifier.matches(b"pencils"));
         assert!(Verifier::parse(&line.replace("i=15000", "i=1")).is_none());

@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::task::Context;
 
 use tokio::time::Instant;
+use weida_bridge::adapter::ComponentError;
 use weida_bridge::{
-    AckTag, ConnectionState, Fabric, FabricError, GatewayId, Outcome, Reason, RouteId,
+    AckTag, ComponentContext, ConnectionState, FabricError, Outcome, Reason, RouteId,
 };
 
 use super::asking::Requests;
 use super::headers::remove_reserved;
+use super::route_error;
 use super::sink::{PendingDelivery, Sink, Sinks};
 use super::source::{Incoming, Routed, Source, Sources};
 use crate::client::{
-    Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, QosCap, Standing, Subscriptions,
-    Wanted, subscription_id,
+    Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, Standing, Subscriptions, Wanted,
+    subscription_id,
 };
 use crate::codec::{Publish, QoS, SubscriptionId};
-use crate::config::Refused;
+use crate::config::QosCap;
 use crate::state::Granted;
 
 /// The routes that are assigned to one connection.
@@ -43,46 +45,44 @@ pub(crate) struct BrokerEnds {
 }
 
 impl BrokerEnds {
-    /// Takes the routes' handles from `fabric`, and returns the subscriptions that they need.
+    /// Takes the routes' handles from `cx`, and returns the subscriptions that they need.
     pub(crate) fn new(
-        fabric: &dyn Fabric,
+        cx: &ComponentContext,
         broker: &Broker,
         metrics: &Arc<BrokerMetrics>,
-        requests: (GatewayId, usize),
+        connection: usize,
         routes: Assignment,
-    ) -> Result<(Self, Subscriptions), Refused> {
-        let requests = Requests::new(requests.0, requests.1);
+    ) -> Result<(Self, Subscriptions), ComponentError> {
+        let requests = Requests::new(cx.process.gateway_id, connection);
         let awaits_replies = routes.sinks.iter().any(BrokerSink::awaits_replies);
         let replies = requests.filter().filter(|_| awaits_replies);
-        let wanted = routes.sources.iter().map(|source| Wanted {
-            filter: source.filter.clone(),
-            qos: QoS::from_bits(source.qos).unwrap_or_default(),
+        let wanted = routes.sources.iter().flat_map(|source| {
+            source.filters.iter().map(|filter| Wanted {
+                filter: filter.clone(),
+                qos: QoS::from_bits(source.qos).unwrap_or_default(),
+            })
         });
         let subscriptions =
             Subscriptions::new(wanted.chain(replies.clone().map(|filter| Wanted {
                 filter,
                 qos: QoS::AtLeastOnce,
             })));
-        let refused = |route: &RouteId, source| Refused::Fabric {
-            route: route.as_str().into(),
-            source,
-        };
         let own = routes.sources.into_iter().map(|config| (config, true));
         let others = routes.other_sources.into_iter();
         let mut sources = Vec::new();
         for (config, subscribes) in own.chain(others.map(|config| (config, false))) {
             let id = &config.route.id;
-            let handle = fabric.source(id).map_err(|error| refused(id, error))?;
+            let handle = cx.source(id).map_err(|error| route_error(id, error))?;
             sources.push(Source::new(config, handle, subscribes));
         }
         let has_sinks = !routes.sinks.is_empty();
         let mut sinks = Vec::new();
         for config in routes.sinks {
             let id = &config.route.id;
-            match fabric.sink(id) {
+            match cx.sink(id) {
                 Ok(handle) => sinks.push(Sink::new(config, handle)),
                 Err(FabricError::SinkTaken) if routes.unchanged.contains(id) => {}
-                Err(error) => return Err(refused(id, error)),
+                Err(error) => return Err(route_error(id, error)),
             }
         }
         let ends = Self {
@@ -91,7 +91,7 @@ impl BrokerEnds {
             requests,
             replies_subscription: replies.as_ref().map(subscription_id),
             unchanged: routes.unchanged,
-            may_lower_qos: broker.qos_cap == QosCap::Lower,
+            may_lower_qos: broker.options.mqtt.qos_cap == QosCap::Lower,
             metrics: Arc::clone(metrics),
         };
         Ok((ends, subscriptions))

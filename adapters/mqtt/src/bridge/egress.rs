@@ -31,7 +31,7 @@ use self::copies::Copies;
 use super::outgoing::{Limits, Outgoing};
 use super::replies::Replies;
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
-use crate::config::{EgressRoute, ListenerConfig, QueueFull, ReplyMode};
+use crate::config::{EgressRoute, Listener, QueueFull, ReplyMode};
 use crate::metrics::ListenerMetrics;
 use crate::router::{
     Message, NoPlace, Publication, Router, Settlement, SinkWaker, Status, Tracker, seconds_left,
@@ -135,7 +135,7 @@ impl Published {
 impl Egress {
     pub(crate) fn new(
         config: &EgressRoute,
-        listener: &ListenerConfig,
+        listener: &Listener,
         destination: Destination,
         sink: SinkHandle,
     ) -> Self {
@@ -143,11 +143,11 @@ impl Egress {
             config: config.clone(),
             sink,
             limits: Limits {
-                qos: QoS::from_bits(config.qos).unwrap_or(QoS::AtLeastOnce),
-                max_message_bytes: listener.max_message_bytes,
-                retain_available: listener.retain,
+                qos: QoS::from_bits(config.to.qos.as_u8()).unwrap_or(QoS::AtLeastOnce),
+                max_message_bytes: listener.max_message_bytes(),
+                retain_available: listener.options.mqtt.retain,
             },
-            outgoing: Outgoing::new(config.route.clone(), config.retain),
+            outgoing: Outgoing::new(config.route.clone(), config.to.retain),
             waker: Arc::default(),
             store: Waiter::new(&destination.journal),
             destination,
@@ -380,7 +380,9 @@ impl Egress {
             }
             match self.outgoing.publish(&delivery.envelope, self.limits, now) {
                 Err((outcome, reason)) => self.sink.fail(delivery.id, outcome, reason),
-                Ok(publish) if route.is_request && self.config.reply != ReplyMode::None => {
+                Ok(publish)
+                    if route.is_request && self.config.to.reply != Some(ReplyMode::None) =>
+                {
                     self.request(&delivery, publish, now);
                 }
                 Ok(publish) => tight |= self.publish(delivery, publish, now, &mut wakes),

@@ -40,6 +40,8 @@ pub(crate) struct IngressRoutes {
     routes: Vec<Arc<RouteSource>>,
     /// Indices into `routes`, by filter.
     filters: Trie<usize>,
+    /// Whether a route has several filters, so that a topic can match it more than once.
+    has_lists: bool,
     replies: Arc<Replies>,
     router: Arc<Router>,
     metrics: Arc<ListenerMetrics>,
@@ -56,9 +58,12 @@ impl IngressRoutes {
     ) -> Self {
         let mut filters = Trie::default();
         for (index, route) in routes.iter().enumerate() {
-            filters.insert(route.config.filter.as_bytes(), index as u64, index);
+            for filter in &route.config.filters {
+                filters.insert(filter.as_bytes(), index as u64, index);
+            }
         }
         Self {
+            has_lists: routes.iter().any(|route| route.config.filters.len() > 1),
             routes: routes.into_iter().map(Arc::new).collect(),
             filters,
             replies,
@@ -163,6 +168,10 @@ impl SessionIntake {
             });
             if !matched {
                 return;
+            }
+            if let Some(links) = self.links.as_mut().filter(|_| self.routes.has_lists) {
+                links.matches.sort_unstable();
+                links.matches.dedup();
             }
         }
         let Some(links) = &mut self.links else { return };

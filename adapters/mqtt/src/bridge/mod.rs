@@ -32,3 +32,12 @@ pub use names::{MQTT, RESERVED_TOPICS};
 pub(crate) use replies::Replies;
 pub(crate) use sink::{PendingDelivery, outcome_of};
 pub(crate) use source::{Incoming, Routed};
+
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::{FabricError, RouteId};
+
+/// Describes a route whose end is not available.
+pub(crate) fn route_error(route: &RouteId, error: FabricError) -> ComponentError {
+    ComponentError::new(format!("cannot attach to route `{route}`: {error}"))
+        .with_key(format!("route.{route}"))
+}

@@ -15,12 +15,7 @@ use crate::codec::TopicName;
 /// assert_eq!(WEIDA.name_to(&MQTT, "a.%2A.b")?, "a/*/b");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const MQTT: Space = Space::new('/')
-    .one("+")
-    .rest("#")
-    .reserve("+#\0")
-    .refuse_empty()
-    .max_bytes(65_535);
+pub const MQTT: Space = weida_bridge::names::syntax::MQTT;
 
 /// Topics that a route publishes to only if it names them: those of the server (MQTT 5.0 §4.7.2),
 /// and the response topics of gateways at a broker.

@@ -63,7 +63,7 @@ impl Sink {
     pub(super) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
         let wakeup = Arc::<Wakeup>::default();
         Self {
-            outgoing: Outgoing::new(config.route.clone(), config.retain),
+            outgoing: Outgoing::new(config.route.clone(), config.to.retain),
             config,
             handle,
             waker: Arc::clone(&wakeup).into(),
@@ -76,10 +76,10 @@ impl Sink {
 
     /// Returns the QoS to use with this broker, or why the route cannot use it.
     fn negotiate(&self, granted: &Granted, may_lower_qos: bool) -> Result<QoS, &'static str> {
-        let wanted = QoS::from_bits(self.config.qos).unwrap_or_default();
+        let wanted = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
         if self.config.awaits_replies() && !granted.version.is_v5() {
             Err(NEEDS_MQTT_5)
-        } else if self.config.retain && !granted.retain {
+        } else if self.config.to.retain && !granted.retain {
             Err("the broker does not support retained messages; remove to.retain")
         } else if wanted > granted.max_qos && !may_lower_qos {
             Err(

@@ -9,6 +9,8 @@
 //! | at-least-once, several subscriptions | is parked in the route's spool and acknowledged |
 //! | at-most-once | suspends reading briefly, then waits in a bounded backlog, then is dropped |
 
+mod filters;
+
 use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
@@ -20,6 +22,7 @@ use weida_bridge::{
     REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Via,
 };
 
+use self::filters::SourceFilters;
 use super::asking::{NEEDS_MQTT_5, Requester, Requests};
 use super::headers::{Crossing, HeaderCache};
 use super::names::{TopicCache, VIA};
@@ -94,8 +97,7 @@ pub(super) struct Source {
     subscribes: bool,
     /// Whether the broker is acknowledged only after the route has finished with a message.
     holds_acks: bool,
-    /// Identifiers of removed subscriptions whose messages this route has its own copies of.
-    outlived: Vec<u32>,
+    filters: SourceFilters,
     topics: TopicCache,
     headers: HeaderCache,
     flow: Flow,
@@ -110,11 +112,11 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn new(config: BrokerSource, handle: SourceHandle, subscribes: bool) -> Self {
         Self {
+            filters: SourceFilters::new(&config.filters),
             config,
             handle,
             subscribes,
             holds_acks: false,
-            outlived: Vec::new(),
             topics: TopicCache::default(),
             headers: HeaderCache::default(),
             flow: Flow::Flowing,
@@ -316,8 +318,9 @@ impl Sources {
         let mut subscribers = by_subscription.len();
         for (index, source) in sources.iter().enumerate() {
             if source.subscribes {
-                let id = subscription_id(&source.config.filter);
-                by_subscription.entry(id).or_default().push(index);
+                for id in source.config.filters.iter().map(subscription_id) {
+                    by_subscription.entry(id).or_default().push(index);
+                }
                 subscribers += 1;
             }
         }
@@ -331,7 +334,7 @@ impl Sources {
             listener: (*broker.name).into(),
             principal: None,
             foreign: (&*broker.name).into(),
-            address: broker.addrs.first().map(ToString::to_string),
+            address: broker.urls.first().map(ToString::to_string),
         });
         let max_block = match is_contended || has_sinks {
             true => BLOCK_SHARED,
@@ -380,10 +383,11 @@ impl Sources {
             source.overflowed = false;
             let parks = source.holds_acks && (self.is_contended || !source.subscribes);
             source.handle.set_parking(parks);
-            source.set_state(state_of(match session_present {
+            source.filters.reset(match session_present {
                 true => Standing::Granted,
                 false => Standing::Asked,
-            }));
+            });
+            source.set_state(source.filters.state());
         }
         if session_present {
             // The broker redelivers these messages, in order, to the current routes.
@@ -395,10 +399,13 @@ impl Sources {
         }
     }
 
-    /// Sets, for each route's filter, the removed subscriptions that it existed beside.
-    pub(crate) fn set_outlived(&mut self, outlived: impl Fn(&TopicFilter) -> Vec<u32>) {
+    /// Sets each filter's generation, and the removed subscriptions that it existed beside.
+    pub(crate) fn set_history<'a>(
+        &mut self,
+        history: impl Fn(&TopicFilter) -> (Option<u32>, &'a [u32]),
+    ) {
         for source in &mut self.sources {
-            source.outlived = outlived(&source.config.filter);
+            source.filters.set_history(&history);
         }
     }
 
@@ -408,30 +415,30 @@ impl Sources {
         }
     }
 
-    /// Reports the result of a route's subscription. Returns false if `index` is no route's.
-    pub(super) fn subscribed(&mut self, index: usize, standing: Standing, is_v5: bool) -> bool {
-        let source = self.sources.get_mut(index);
-        let Some(source) = source.filter(|source| source.subscribes) else {
-            return false;
-        };
-        let filter = source.config.filter.as_str();
-        let state = match standing {
-            Standing::Granted if source.config.route.is_request && !is_v5 => {
-                ConnectionState::Failed(NEEDS_MQTT_5.into())
-            }
-            Standing::Refused(why) => {
-                ConnectionState::Failed(format!("{why} (filter {filter:?})").into())
-            }
-            Standing::Granted | Standing::Asked => state_of(standing),
-        };
-        source.set_state(state);
-        true
+    /// Reports the result of a subscription. `index` counts the filters of all routes, in order.
+    /// Returns false if it is no route's.
+    pub(super) fn subscribed(&mut self, mut index: usize, standing: Standing, is_v5: bool) -> bool {
+        for source in self.sources.iter_mut().filter(|source| source.subscribes) {
+            let Some(filter) = source.config.filters.get(index) else {
+                index -= source.config.filters.len();
+                continue;
+            };
+            source.filters.set_standing(filter, standing);
+            source.set_state(match source.filters.state() {
+                ConnectionState::Connected if source.config.route.is_request && !is_v5 => {
+                    ConnectionState::Failed(NEEDS_MQTT_5.into())
+                }
+                state => state,
+            });
+            return true;
+        }
+        false
     }
 
     /// Returns whether the broker will send a message on `topic` to this connection.
     pub(crate) fn is_subscribed(&self, topic: &TopicName) -> bool {
         let mut sources = self.sources.iter();
-        sources.any(|source| source.subscribes && source.config.filter.matches(topic))
+        sources.any(|source| source.subscribes && source.filters.matches(topic))
     }
 
     /// Finds the routes for one copy of a message.
@@ -440,16 +447,29 @@ impl Sources {
     /// subscriptions that it names. If it names a subscription that no route has any more, the
     /// broker queued it before the routes were edited. It then goes to every route that matches,
     /// except those that were subscribed at the time and so have their own copy.
-    fn find_routes(&mut self, publish: &Publish) {
+    ///
+    /// Returns whether a route skips this copy because it takes the one for another of its filters.
+    fn find_routes(&mut self, publish: &Publish) -> bool {
         self.matches.clear();
-        let ids = publish.properties.subscription_ids.as_slice();
-        let is_match = |index: &usize| self.sources[*index].config.filter.matches(&publish.topic);
-        let matching = (0..self.sources.len()).filter(is_match);
+        let (ids, topic) = (
+            publish.properties.subscription_ids.as_slice(),
+            &publish.topic,
+        );
+        let filters = |index: usize| &self.sources[index].filters;
+        let matching = (0..self.sources.len()).filter(|index| filters(*index).matches(topic));
+        let mut is_duplicate = false;
         for id in ids {
-            let has_no_copy = |index: &usize| !self.sources[*index].outlived.contains(&id.get());
-            match self.by_subscription.get(id) {
-                Some(routes) => self.matches.extend(routes.iter().copied().filter(is_match)),
-                None => self.matches.extend(matching.clone().filter(has_no_copy)),
+            let Some(routes) = self.by_subscription.get(id) else {
+                let has_no_copy = |index: &usize| !filters(*index).has_outlived(*id, topic);
+                self.matches.extend(matching.clone().filter(has_no_copy));
+                continue;
+            };
+            for &index in routes {
+                match filters(index).subscription_for(topic) {
+                    Some(chosen) if chosen == *id => self.matches.push(index),
+                    Some(_) => is_duplicate = true,
+                    None => {}
+                }
             }
         }
         if ids.len() > 1 {
@@ -462,6 +482,7 @@ impl Sources {
                 self.matches.extend(matching);
             }
         }
+        is_duplicate
     }
 
     /// Returns the route that dead-letters the messages of removed subscriptions. The newest filter
@@ -475,13 +496,16 @@ impl Sources {
             let route = &source.config.route;
             source.holds_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
         });
-        let newest = keepers.min_by_key(|(_, source)| source.outlived.len());
+        let newest = keepers.min_by_key(|(_, source)| source.filters.fewest_outlived());
         newest.map(|(index, _)| index)
     }
 
     /// Adds a message to the backlog of every route that reads it.
     pub(super) fn offer(&mut self, incoming: &Incoming<'_>, unsent_replies: usize) -> Routed {
-        self.find_routes(incoming.publish);
+        let is_duplicate = self.find_routes(incoming.publish);
+        if is_duplicate && self.matches.is_empty() {
+            return Disposition::Accepted.into();
+        }
         self.shared.unsent_replies = unsent_replies;
         let mut routed = Routed::from(Disposition::Unmatched);
         let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
@@ -583,15 +607,5 @@ impl Sources {
             let state = reason.map_or(ConnectionState::Connected, ConnectionState::Reconnecting);
             source.handle.set_state(state);
         }
-    }
-}
-
-fn state_of(standing: Standing) -> ConnectionState {
-    match standing {
-        Standing::Granted => ConnectionState::Connected,
-        Standing::Asked => ConnectionState::Reconnecting(
-            "waiting for the broker to acknowledge the subscription".into(),
-        ),
-        Standing::Refused(why) => ConnectionState::Failed(why.into()),
     }
 }

@@ -1,164 +1,172 @@
-//! The connector's public face: make, run.
+//! Builds and runs the connections to one broker.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
-use weida_bridge::{Fabric, GatewayId, Scope};
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::{ComponentContext, DeliveryClass, Scope};
+use weida_net::ServerPool;
 
-use super::config::{Broker, ConnectorConfig};
+use super::config::{Broker, BrokerSink, BrokerSource, ClientConfig};
 use super::dial::{Dial, Tcp};
-use super::link::{Link, Place};
+use super::link::{History, Link};
 use super::memory::Memory;
 use super::metrics::BrokerMetrics;
-use super::renewal::{BrokerRenewer, keeps};
+use super::reload::Updates;
 use crate::bridge::{Assignment, BrokerEnds};
 use crate::codec::ClientId;
-use crate::config::{ConfigError, Refused};
 use crate::error::RunError;
-use crate::store::{Bodies, StoredBrokers, Writer};
+use crate::store::{Bodies, Lease, StoredBroker, Writer, lease_broker};
 
-/// How long the last changes may take once every connection is over.
+/// How long the last writes may take after all connections have ended.
 const LAST_WRITE: Duration = Duration::from_secs(2);
+/// The time beyond the drain timeout in which the connections send their DISCONNECT.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The client of existing brokers, ready to dial.
-///
-/// ```no_run
-/// use std::sync::Arc;
-/// use tokio_util::sync::CancellationToken;
-/// use weida_bridge::Fabric;
-/// use weida_mqtt::client::{Broker, ConnectorConfig, MqttConnector};
-/// use weida_mqtt::codec::ClientId;
-///
-/// # async fn demo(fabric: Arc<dyn Fabric>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
-/// let plant = Broker::new("plant", "mqtt://10.0.0.7".parse()?, ClientId::parse("weida-plant")?);
-/// let config = ConnectorConfig { brokers: vec![plant], ..ConnectorConfig::default() };
-/// MqttConnector::new(config, fabric)?.run(stop).await?;
-/// # Ok(()) }
-/// ```
-pub struct MqttConnector {
+/// The handle to the connections of one broker.
+pub struct MqttClient {
+    /// One for each connection.
+    pub(super) updates: Vec<Arc<Updates>>,
+    /// The configured client ID.
+    pub(super) client_id: Option<String>,
+    /// Whether the first connection has a persistent session or can start one.
+    pub(super) may_keep: bool,
+    pub(super) metrics: Arc<BrokerMetrics>,
+}
+
+/// The work of an [`MqttClient`]. Nothing connects until it runs.
+pub struct ClientTask {
     links: Vec<Link<Tcp>>,
-    keeping: Option<Arc<Writer>>,
-    metrics: Vec<(Arc<str>, Arc<BrokerMetrics>)>,
-    renewer: BrokerRenewer,
+    store: Option<(Arc<Writer>, Lease)>,
     drain: Duration,
 }
 
-impl MqttConnector {
-    /// Checks everything and opens nothing.
+impl MqttClient {
+    /// Takes the route ends from `cx`, and restores the broker's sessions from the store.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with every reason found.
-    pub fn new(config: ConnectorConfig, fabric: Arc<dyn Fabric>) -> Result<Self, ConfigError> {
-        Self::build(&config, &fabric, None)
+    /// Fails if `cx` lacks a route or the store cannot be read.
+    pub async fn new(
+        config: &ClientConfig,
+        cx: &ComponentContext,
+    ) -> Result<(Self, ClientTask), ComponentError> {
+        let (mut stored, lease) = lease_broker(cx, &config.broker.name).await?.unzip();
+        let (client, links) = Self::with_links(config, cx, stored.as_mut(), || Tcp)?;
+        let task = ClientTask {
+            links,
+            store: stored.map(|stored| stored.writer).zip(lease),
+            drain: config.drain_timeout,
+        };
+        Ok((client, task))
     }
 
-    /// As [`new`](Self::new), with exchanges that outlive the process: what its last run had not finished goes on.
-    ///
-    /// # Errors
-    ///
-    /// As [`new`](Self::new).
-    pub fn with_store(
-        config: ConnectorConfig,
-        fabric: Arc<dyn Fabric>,
-        stored: StoredBrokers,
-    ) -> Result<Self, ConfigError> {
-        Self::build(&config, &fabric, Some(stored))
-    }
-
-    fn build(
-        config: &ConnectorConfig,
-        fabric: &Arc<dyn Fabric>,
-        mut stored: Option<StoredBrokers>,
-    ) -> Result<Self, ConfigError> {
-        config.check()?;
-        let drain = config.drain_timeout;
-        let mut metrics = Vec::new();
+    pub(super) fn with_links<D: Dial>(
+        config: &ClientConfig,
+        cx: &ComponentContext,
+        stored: Option<&mut StoredBroker>,
+        dial: impl Fn() -> D,
+    ) -> Result<(Self, Vec<Link<D>>), ComponentError> {
+        let broker = &config.broker;
+        let metrics = Arc::new(BrokerMetrics::new(cx, &broker.name));
+        let client_ids = client_ids(broker, cx, stored.as_deref())?;
         let mut links = Vec::new();
-        let mut refused = Vec::new();
-        for broker in &config.brokers {
-            let counters = BrokerMetrics::new(broker.connections.into(), Instant::now());
-            let counters = Arc::new(counters);
-            metrics.push(((*broker.name).into(), Arc::clone(&counters)));
-            for number in 0..usize::from(broker.connections) {
-                let session = (number, stored.as_ref());
-                match link(config, broker, session, &**fabric, &counters, Tcp) {
-                    Ok(link) => links.push(link),
-                    Err(why) => refused.push(why),
-                }
-            }
+        for (number, client_id) in client_ids.iter().enumerate() {
+            let routes = assign(config, &client_ids, number, stored.as_deref());
+            // A session that has lost its own routes may still hold a backlog, of a removed route
+            // or of another connection's.
+            let has_session = stored
+                .as_deref()
+                .is_some_and(|stored| stored.client_ids().any(|id| id == client_id.as_str()));
+            let may_have_backlog =
+                routes.sources.is_empty() || needs_session(&routes.other_sources, &[]);
+            let keeps =
+                needs_session(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
+            let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
+            let mut broker = broker.clone();
+            // With several connections, one could overwrite the availability of the others.
+            broker.options.mqtt.availability.take_if(|_| number > 0);
+            let (ends, subscriptions) = BrokerEnds::new(cx, &broker, &metrics, number, routes)?;
+            links.push(Link {
+                dial: dial(),
+                pool: ServerPool::new(broker.urls.clone(), broker.reconnect),
+                client_id: client_id.clone(),
+                keeps,
+                is_unused,
+                spare_rows: None,
+                max_message_bytes: config.max_message_bytes(),
+                drain: config.drain_timeout,
+                history: History::default(),
+                updates: Arc::default(),
+                memory: Memory::new(
+                    Arc::new(broker),
+                    Arc::clone(&metrics),
+                    Arc::new(subscriptions),
+                    ends,
+                ),
+            });
         }
-        if !refused.is_empty() {
-            return Err(ConfigError { refused });
-        }
-        if let Some(stored) = &mut stored {
+        if let Some(stored) = stored {
             restore(&mut links, stored);
         }
-        Ok(Self {
-            renewer: BrokerRenewer::new(config, &links),
-            links,
-            keeping: stored.map(|stored| stored.writer),
+        let client = Self {
+            updates: links.iter().map(|link| Arc::clone(&link.updates)).collect(),
+            client_id: broker.options.mqtt.client_id.clone(),
+            may_keep: links.iter().all(|link| link.keeps || link.is_unused),
             metrics,
-            drain,
-        })
+        };
+        Ok((client, links))
     }
 
-    /// Counters and state of every broker, by name. They outlive the connector.
+    /// Returns the broker's counters.
     #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<BrokerMetrics>)> {
-        self.metrics.clone()
+    pub const fn metrics(&self) -> &Arc<BrokerMetrics> {
+        &self.metrics
     }
+}
 
-    /// Gives the brokers another configuration while the connector runs.
-    #[must_use]
-    pub fn renewer(&self) -> BrokerRenewer {
-        self.renewer.clone()
-    }
-
-    /// Keeps every broker connected until `stop`, then finishes what is on its way.
+impl ClientTask {
+    /// Stays connected until `shutdown`, and then finishes the messages in flight.
     ///
     /// # Errors
     ///
-    /// [`RunError::Panicked`] when a task panicked; the others are drained first.
+    /// Fails if the store fails for good or a task panics.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, every connection is cut and every task ends.
-    pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
+    /// Dropping the future closes all connections immediately.
+    pub async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
         let Self {
             links,
-            keeping,
+            store,
             drain,
-            ..
         } = self;
         let written = CancellationToken::new();
         let mut writing = JoinSet::new();
-        if let Some(writer) = keeping {
+        if let Some((writer, lease)) = store {
             let written = written.clone();
-            writing.spawn(async move { writer.run(Bodies::default(), written).await });
+            writing.spawn(async move { lease.write(&writer, Bodies::default(), written).await });
         }
-        // A little more than the links give themselves, so that they say goodbye.
-        let mut scope = Scope::new(&stop, drain + Duration::from_secs(3));
-        for link in links {
-            let span =
-                error_span!("broker", broker = %link.memory.broker.name, link = link.memory.link);
-            let stop = scope.token().clone();
-            scope.spawn(link.run(stop).instrument(span));
+        let mut scope = Scope::new(&shutdown, drain + CLOSE_TIMEOUT);
+        for (number, link) in links.into_iter().enumerate() {
+            let span = error_span!("broker", broker = %link.memory.broker.name, link = number);
+            let shutdown = scope.token().clone();
+            scope.spawn(link.run(shutdown).instrument(span));
         }
-        let (mut panicked, mut closed) = (false, None);
-        while !stop.is_cancelled() && !panicked && scope.running() > 0 {
+        let (mut panicked, mut store_error) = (false, None);
+        while !shutdown.is_cancelled() && !panicked && scope.running() > 0 {
             tokio::select! {
                 biased;
-                () = stop.cancelled() => {}
+                () = shutdown.cancelled() => {}
                 Some(ended) = scope.join_next() => panicked |= ended.is_err(),
-                // Nobody would hear that anything is kept.
                 Some(ended) = writing.join_next(), if !writing.is_empty() => {
                     match ended {
-                        Ok(Err(error)) => closed = Some(error),
+                        Ok(Err(error)) => store_error = Some(error),
                         Ok(Ok(())) | Err(_) => panicked = true,
                     }
                     break;
@@ -170,7 +178,7 @@ impl MqttConnector {
         if timeout(LAST_WRITE, writing.join_next()).await.is_err() {
             warn!("timed out writing broker session state to the store at shutdown");
         }
-        match (closed, panicked) {
+        match (store_error, panicked) {
             (Some(error), _) => Err(RunError::Store(error)),
             (None, true) => Err(RunError::Panicked),
             (None, false) => Ok(()),
@@ -178,87 +186,90 @@ impl MqttConnector {
     }
 }
 
-impl std::fmt::Debug for MqttConnector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MqttConnector")
-            .field("brokers", &self.metrics.len())
-            .finish_non_exhaustive()
+impl fmt::Debug for MqttClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MqttClient").finish_non_exhaustive()
     }
 }
 
-/// Gives every link what its session had, and what is left of sessions under former ClientIDs to another one of the same
-/// broker.
-pub(super) fn restore<D: Dial>(links: &mut [Link<D>], stored: &mut StoredBrokers) {
-    for link in links.iter_mut().filter(|link| link.keeps) {
+impl fmt::Debug for ClientTask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientTask").finish_non_exhaustive()
+    }
+}
+
+/// Returns whether a route needs more than QoS 0 at the broker.
+pub(super) fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
+    let is_reliable = |source: &BrokerSource| source.route.delivery == DeliveryClass::AtLeastOnce;
+    sources.iter().any(is_reliable) || sinks.iter().any(|sink| sink.to.qos.get() > 0)
+}
+
+/// Gives each link its stored session. The first one also adopts the unsent messages of sessions
+/// whose client IDs are no longer in use.
+fn restore<D: Dial>(links: &mut [Link<D>], stored: &mut StoredBroker) {
+    for link in links.iter_mut().filter(|link| link.keeps || link.is_unused) {
         let (broker, client_id) = (&link.memory.broker.name, link.client_id.as_str());
-        let (rows, left) = stored.session(broker, client_id);
-        rows.lives(broker, client_id);
-        link.memory.restore(rows, left);
-    }
-    for link in links
-        .iter_mut()
-        .filter(|link| link.is_unused && !link.keeps)
-    {
-        let (rows, _) = stored.session(&link.memory.broker.name, link.client_id.as_str());
-        link.spare_rows = Some(rows);
-    }
-    for link in links.iter_mut().filter(|link| link.keeps) {
-        while let Some(former) = stored.former(&link.memory.broker.name) {
-            if !former.filters.is_empty() {
-                let (broker, client_id) = (&*link.memory.broker.name, &*former.row.client_id);
-                warn!(
-                    broker,
-                    client_id,
-                    "client ID changed, messages queued for the old one stay at the broker"
-                );
-            }
-            link.memory.adopt(former);
+        let (rows, session) = stored.session(broker, client_id);
+        if link.keeps {
+            rows.lives(broker, client_id);
+            link.memory.restore(rows, session);
+        } else {
+            link.spare_rows = Some(rows);
         }
     }
-    if stored.homeless() > 0 {
-        warn!(
-            sessions = stored.homeless(),
-            "the store contains sessions for brokers that are no longer configured"
-        );
-    }
-}
-
-/// Returns the client ID of one of the broker's connections.
-fn client_id(broker: &Broker, number: usize, stored: Option<&StoredBrokers>) -> ClientId {
-    let stored = stored.filter(|_| broker.client_id_is_default);
-    let stored = stored.and_then(|stored| stored.client_ids(&broker.name).min());
-    let first = stored.unwrap_or(broker.client_id.as_str());
-    let id = match broker.connections {
-        1 => first.to_owned(),
-        _ => {
-            let base = stored.and_then(|id| id.strip_suffix("-1")).unwrap_or(first);
-            format!("{base}-{}", number + 1)
-        }
+    let Some(link) = links.iter_mut().find(|link| link.keeps) else {
+        return;
     };
-    ClientId::parse(&id).unwrap_or_else(|_| broker.client_id.clone())
+    for former in stored.sessions.drain(..) {
+        if !former.filters.is_empty() {
+            let (broker, client_id) = (&*link.memory.broker.name, &*former.row.client_id);
+            warn!(
+                broker,
+                client_id, "client ID changed, messages queued for the old one stay at the broker"
+            );
+        }
+        link.memory.adopt(former);
+    }
 }
 
-/// Returns the routes of one of the broker's connections. A filter stays with the session that has
-/// it, and with the backlog there. Other routes are distributed in turn.
-fn assign(
-    config: &ConnectorConfig,
+/// Returns the client ID of each connection. A stored session takes precedence over the default,
+/// so that its backlog is kept.
+fn client_ids(
     broker: &Broker,
+    cx: &ComponentContext,
+    stored: Option<&StoredBroker>,
+) -> Result<Vec<ClientId>, ComponentError> {
+    let (mqtt, gateway) = (&broker.options.mqtt, cx.process.gateway_id);
+    let stored = stored.and_then(|stored| stored.client_ids().min());
+    let connections = mqtt.connections.get();
+    let base = match (&mqtt.client_id, stored) {
+        (Some(configured), _) => configured.clone(),
+        (None, Some(stored)) if connections == 1 => stored.to_owned(),
+        (None, Some(stored)) => stored.strip_suffix("-1").unwrap_or(stored).to_owned(),
+        (None, None) if broker.options.shares_server => format!("weida-{gateway}-{}", broker.name),
+        (None, None) => format!("weida-{gateway}"),
+    };
+    let ids = (1..=connections).map(|number| match connections {
+        1 => ClientId::parse(&base),
+        _ => ClientId::parse(&format!("{base}-{number}")),
+    });
+    Ok(ids.collect::<Result<_, _>>()?)
+}
+
+/// Returns the routes of one connection. A route stays with the session that has one of its
+/// filters, and with the backlog there. Other routes are distributed in turn.
+fn assign(
+    config: &ClientConfig,
+    client_ids: &[ClientId],
     number: usize,
-    stored: Option<&StoredBrokers>,
+    stored: Option<&StoredBroker>,
 ) -> Assignment {
-    let connections = usize::from(broker.connections);
-    let client_ids: Vec<_> = (0..connections)
-        .map(|number| client_id(broker, number, stored))
-        .collect();
+    let connections = client_ids.len();
     let mut assignment = Assignment::default();
-    let sources = config.sources.iter();
-    for (index, source) in sources
-        .filter(|source| source.broker == broker.name)
-        .enumerate()
-    {
+    for (index, source) in config.sources.iter().enumerate() {
         let has_filter = |number: &usize| {
-            let client_id = client_ids[*number].as_str();
-            stored.is_some_and(|stored| stored.has_filter(&broker.name, client_id, &source.filter))
+            let (client_id, mut filters) = (client_ids[*number].as_str(), source.filters.iter());
+            stored.is_some_and(|stored| filters.any(|filter| stored.has_filter(client_id, filter)))
         };
         let in_turn = index % connections;
         let owner = (0..connections)
@@ -269,59 +280,7 @@ fn assign(
             false => assignment.other_sources.push(source.clone()),
         }
     }
-    let sinks = config
-        .sinks
-        .iter()
-        .filter(|sink| sink.broker == broker.name);
-    assignment.sinks = sinks.skip(number).step_by(connections).cloned().collect();
+    let sinks = config.sinks.iter().skip(number).step_by(connections);
+    assignment.sinks = sinks.cloned().collect();
     assignment
-}
-
-/// Creates one connection of a broker with its share of the routes.
-pub(super) fn link<D: Dial>(
-    config: &ConnectorConfig,
-    broker: &Broker,
-    (number, stored): (usize, Option<&StoredBrokers>),
-    fabric: &dyn Fabric,
-    metrics: &Arc<BrokerMetrics>,
-    dial: D,
-) -> Result<Link<D>, Refused> {
-    let mut broker = broker.clone();
-    if number > 0 {
-        // One of them speaks for all, or each would take the other's word back.
-        broker.availability = None;
-    }
-    let broker = Arc::new(broker);
-    let client_id = client_id(&broker, number, stored);
-    let routes = assign(config, &broker, number, stored);
-    // A session that has lost its own routes may still hold a backlog, of a removed route or of
-    // another connection's.
-    let has_session = stored.is_some_and(|stored| {
-        stored
-            .client_ids(&broker.name)
-            .any(|id| id == client_id.as_str())
-    });
-    let may_have_backlog = routes.sources.is_empty() || keeps(&routes.other_sources, &[]);
-    let keeps = keeps(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
-    let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
-    let requests = (GatewayId(config.gateway_id), number);
-    let (ends, subscriptions) = BrokerEnds::new(fabric, &broker, metrics, requests, routes)?;
-    Ok(Link {
-        dial,
-        client_id,
-        persistent: keeps && !broker.clean_start,
-        keeps,
-        is_unused,
-        spare_rows: None,
-        drain: config.drain_timeout,
-        place: Place::default(),
-        orders: Arc::default(),
-        memory: Memory::new(
-            number,
-            broker,
-            Arc::clone(metrics),
-            Arc::new(subscriptions),
-            ends,
-        ),
-    })
 }

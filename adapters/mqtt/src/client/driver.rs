@@ -14,18 +14,19 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
-use super::config::QosCap;
 use super::end::End;
 use super::memory::Memory;
-use super::metrics::Ended;
 use super::plan::{Options, Plan, Standing};
 use crate::codec::{Packet, PacketType, ReasonCode, Suback};
+use crate::config::QosCap;
 use crate::io::{ReadBuffer, WriteBuffer};
 use crate::session::{Token, Waiter};
 use crate::state::{ClientConnection, Granted, ServerEvent};
+use weida_bridge::status::ConnectionStatus;
+use weida_net::{DisconnectKind, Link};
 
 /// Bytes encoded ahead of the socket.
 const BATCH_BYTES: usize = 64 << 10;
@@ -46,6 +47,7 @@ pub(super) struct Opened<S> {
 /// An open connection.
 pub(super) struct Driver<'a, S> {
     memory: &'a mut Memory,
+    status: &'a ConnectionStatus,
     stream: S,
     read: ReadBuffer,
     write: WriteBuffer,
@@ -89,7 +91,7 @@ pub(super) struct Driver<'a, S> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
-    pub(super) fn new(memory: &'a mut Memory, opened: Opened<S>, stop: CancellationToken) -> Self {
+    pub(super) fn new(memory: &'a mut Memory, opened: Opened<S>, link: Link<'a>) -> Self {
         let Opened {
             stream,
             read,
@@ -99,17 +101,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         let now = Instant::now();
         let broker = Arc::clone(&memory.broker);
         let options = Options {
-            no_local: broker.no_local,
-            retain_as_published: broker.retain_as_published,
-            retain_sync: broker.retain_sync,
-            lower_qos: broker.qos_cap == QosCap::Lower,
+            no_local: broker.options.mqtt.no_local,
+            retain_as_published: broker.options.mqtt.retain_as_published,
+            retain_sync: broker.options.mqtt.retain_sync,
+            lower_qos: broker.options.mqtt.qos_cap == QosCap::Lower,
         };
         let mut plan = Plan::new(Arc::clone(&memory.subscriptions), options, granted);
         memory.connect(&granted, now);
         plan.open(&memory.filters.removed());
         // No Local matters only to a connection that also publishes.
         let can_replace = granted.shared && granted.subscription_ids;
-        if can_replace && !broker.no_local && !memory.ends.sinks.is_empty() {
+        if can_replace && !broker.options.mqtt.no_local && !memory.ends.sinks.is_empty() {
             plan.replace(memory.filters.replace_no_local());
         }
         memory.try_again();
@@ -117,6 +119,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         let waiter = Waiter::new(memory.record.keeper().journal());
         let mut this = Self {
             memory,
+            status: link.status,
             stream,
             undecoded: !read.bytes.is_empty(),
             read,
@@ -126,7 +129,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             plan,
             unsaid: VecDeque::new(),
             waiter,
-            stop: Box::pin(stop.cancelled_owned()),
+            stop: Box::pin(link.shutdown.clone().cancelled_owned()),
             stopping: false,
             timer: Box::pin(sleep_until(now)),
             now,
@@ -171,13 +174,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
     pub(super) fn farewell(mut self, end: &End) -> (S, WriteBuffer) {
         // The last batch that was read may not have reached its routes.
         self.poll_routes(&mut Context::from_waker(Waker::noop()));
-        if end.ended == Ended::Shutdown {
+        if end.kind == DisconnectKind::Shutdown {
             self.say_available(false);
         }
-        self.memory
-            .metrics
-            .in_flight
-            .sub(self.memory.outbox.on_wire() as u64);
+        let on_wire = self.memory.outbox.on_wire().try_into().unwrap_or(i64::MAX);
+        self.memory.metrics.status.in_flight().dec_by(on_wire);
         if let Some(last) = end.say.and_then(|reason| self.connection.close(reason)) {
             // It fits every broker, and one that is not there any more does not read it.
             let _: Result<usize, _> = self.connection.write(&last, self.write.control());
@@ -203,8 +204,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             self.fill(cx)?;
             let written = self.poll_output(cx)?;
             if self.stopping && self.is_done() {
-                return Err(End::new(Ended::Shutdown, "the gateway is shutting down")
-                    .saying(ReasonCode::Success));
+                return Err(End::planned(&weida_net::Disconnect::SHUTDOWN));
             }
             let is_flushed = self.memory.outbox.on_wire() == 0;
             if let Some((_, end)) = self
@@ -237,7 +237,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
 
     /// Whether the broker is not read now. Each reason ends by itself or by the broker's reads.
     fn is_paused(&self) -> bool {
-        let most = usize::from(self.memory.broker.receive_maximum).max(64) * 16;
+        let most =
+            usize::from(self.memory.broker.options.mqtt.receive_maximum.as_u16()).max(64) * 16;
         let sources = &self.memory.ends.sources;
         // The acknowledgements of our own messages are behind the broker's messages.
         (sources.is_full() && self.memory.outbox.on_wire() == 0)
@@ -313,7 +314,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
                 for filter in self.plan.on_unsuback(unsuback.packet_id) {
-                    let no_local = self.memory.broker.no_local;
+                    let no_local = self.memory.broker.options.mqtt.no_local;
                     self.memory.filters.unsubscribed(&filter, no_local);
                 }
                 self.requested_at = self.plan.is_waiting().then_some(self.now);
@@ -322,7 +323,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             }
             ServerEvent::Alive(after) => {
                 if let Some(after) = after {
-                    self.memory.metrics.answered(after);
+                    self.memory.metrics.status.set_rtt(after);
                 }
                 let plan = &self.plan;
                 let retained = &mut self.memory.retained;
@@ -343,8 +344,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         self.requested_at = self.plan.is_waiting().then_some(self.now);
         fits.map_err(|misfit| {
             warn!(%misfit, "unexpected SUBACK from broker");
-            End::new(Ended::ProtocolError, "the broker sent an unexpected SUBACK")
-                .saying(ReasonCode::ProtocolError)
+            End::new(
+                DisconnectKind::ProtocolError,
+                "the broker sent an unexpected SUBACK",
+            )
+            .saying(ReasonCode::ProtocolError)
         })?;
         self.tell_standings();
         Ok(())
@@ -415,7 +419,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
         if let Err(error) = written {
             warn!(%error, "failed to write control packet");
             return Err(End::new(
-                Ended::ProtocolError,
+                DisconnectKind::ProtocolError,
                 "the broker's Maximum Packet Size is too small",
             ));
         }

@@ -1,19 +1,14 @@
 //! How a connection to a broker ended, or why there was none.
 
-use std::io;
+use tracing::warn;
+use weida_net::DisconnectKind;
 
-use tracing::{debug, warn};
-use weida_bridge::Reason;
-
-use super::config::BrokerAddr;
-use super::dial::DialError;
-use super::metrics::Ended;
 use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};
 
 /// How a connection ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct End {
-    pub(super) ended: Ended,
+    pub(super) kind: DisconnectKind,
     /// What a 5.0 broker is told; nothing where it went first.
     pub(super) say: Option<ReasonCode>,
     /// For people.
@@ -27,9 +22,9 @@ pub(super) struct End {
 }
 
 impl End {
-    pub(super) const fn new(ended: Ended, why: &'static str) -> Self {
+    pub(super) const fn new(kind: DisconnectKind, why: &'static str) -> Self {
         Self {
-            ended,
+            kind,
             say: None,
             why,
             code: None,
@@ -50,9 +45,9 @@ impl End {
 
     /// Returns whether a message that we sent can have ended the connection.
     pub(super) const fn may_be_caused_by_message(&self) -> bool {
-        match self.ended {
-            Ended::Lost | Ended::Stalled | Ended::ProtocolError => true,
-            Ended::Refused => !matches!(
+        match self.kind {
+            DisconnectKind::Lost | DisconnectKind::Stalled | DisconnectKind::ProtocolError => true,
+            DisconnectKind::Refused => !matches!(
                 self.code,
                 Some(
                     ReasonCode::ServerBusy
@@ -65,31 +60,63 @@ impl End {
                         | ReasonCode::MaximumConnectTime
                 )
             ),
-            Ended::Unreachable
-            | Ended::Tls
-            | Ended::Handshake
-            | Ended::Silent
-            | Ended::TakenOver
-            | Ended::Redirected
-            | Ended::Asked
-            | Ended::Shutdown => false,
+            DisconnectKind::Unreachable
+            | DisconnectKind::Tls
+            | DisconnectKind::Handshake
+            | DisconnectKind::Silent
+            | DisconnectKind::TakenOver
+            | DisconnectKind::Redirected
+            | DisconnectKind::Requested
+            | DisconnectKind::LameDuck
+            | DisconnectKind::Unfit
+            | DisconnectKind::Shutdown => false,
         }
     }
 
-    /// Returns the reason for a route's state.
-    pub(super) fn explain(&self, addr: &BrokerAddr) -> Reason {
-        match &self.detail {
-            Some(detail) => format!("{} ({addr}: {detail})", self.why).into(),
-            None => format!("{} ({addr})", self.why).into(),
+    /// Returns whether the broker rejected our credentials.
+    pub(super) const fn is_login_rejected(&self) -> bool {
+        matches!(
+            self.code,
+            Some(
+                ReasonCode::BadUserNameOrPassword | ReasonCode::NotAuthorized | ReasonCode::Banned
+            )
+        )
+    }
+
+    /// Describes the end for the reconnect loop, with the default delay.
+    pub(super) fn disconnect(&self) -> weida_net::Disconnect {
+        let is_broken = self.is_login_rejected()
+            || matches!(
+                self.kind,
+                DisconnectKind::TakenOver | DisconnectKind::Redirected
+            )
+            || matches!(
+                self.code,
+                Some(
+                    ReasonCode::ClientIdentifierNotValid
+                        | ReasonCode::BadAuthenticationMethod
+                        | ReasonCode::UnsupportedProtocolVersion
+                )
+            );
+        weida_net::Disconnect {
+            detail: self.detail.clone(),
+            is_broken,
+            ..weida_net::Disconnect::new(self.kind, self.why)
         }
     }
 
-    pub(super) const LOST: Self = Self::new(Ended::Lost, "the broker closed the connection");
+    /// Creates an end that the gateway has chosen, with a normal DISCONNECT.
+    pub(super) const fn planned(reason: &weida_net::Disconnect) -> Self {
+        Self::new(reason.kind, reason.reason).saying(ReasonCode::Success)
+    }
+
+    pub(super) const LOST: Self =
+        Self::new(DisconnectKind::Lost, "the broker closed the connection");
 
     pub(super) fn violation(violation: Violation) -> Self {
         warn!(rule = violation.rule(), %violation, "broker violated the MQTT protocol");
         Self::new(
-            Ended::ProtocolError,
+            DisconnectKind::ProtocolError,
             "the broker violated the MQTT protocol",
         )
         .because(&violation)
@@ -97,16 +124,16 @@ impl End {
     }
 
     pub(super) fn told(disconnect: Disconnect) -> Self {
-        let (ended, why) = match disconnect.reason {
+        let (kind, why) = match disconnect.reason {
             ReasonCode::SessionTakenOver => (
-                Ended::TakenOver,
+                DisconnectKind::TakenOver,
                 "another client connected with the same client ID; set a unique mqtt.client_id",
             ),
             ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
-                Ended::Redirected,
+                DisconnectKind::Redirected,
                 "the broker redirected the connection to another server",
             ),
-            _ => (Ended::Refused, "the broker sent DISCONNECT"),
+            _ => (DisconnectKind::Refused, "the broker sent DISCONNECT"),
         };
         Self {
             code: Some(disconnect.reason),
@@ -115,7 +142,7 @@ impl End {
                 disconnect.properties.reason_string.as_ref(),
             )),
             reference: disconnect.properties.server_reference,
-            ..Self::new(ended, why)
+            ..Self::new(kind, why)
         }
     }
 }
@@ -129,54 +156,5 @@ pub(super) fn describe(code: ReasonCode, words: Option<&Utf8Bytes>) -> String {
             words.as_str().escape_debug().to_string()
         ),
         None => code,
-    }
-}
-
-/// Whether somebody has to change something before it can work.
-pub(super) fn is_broken(end: &End) -> bool {
-    matches!(end.ended, Ended::TakenOver | Ended::Redirected)
-        || matches!(
-            end.code,
-            Some(
-                ReasonCode::ClientIdentifierNotValid
-                    | ReasonCode::BadUserNameOrPassword
-                    | ReasonCode::NotAuthorized
-                    | ReasonCode::Banned
-                    | ReasonCode::BadAuthenticationMethod
-                    | ReasonCode::UnsupportedProtocolVersion
-            )
-        )
-        || end.why == OUR_FILES
-}
-
-/// Why nobody answers. One of a few texts: the state of the broker shows it too.
-fn away(error: &io::Error) -> &'static str {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => "the broker cannot be reached: connection refused",
-        io::ErrorKind::NotFound => "the broker cannot be reached: host name not found",
-        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "the broker cannot be reached: no route to host"
-        }
-        _ => "the broker cannot be reached",
-    }
-}
-
-const OUR_FILES: &str = "failed to load the TLS files for this broker";
-
-pub(super) fn unreachable(error: &DialError) -> End {
-    let (ended, why) = match error {
-        DialError::Unreachable(error) => (Ended::Unreachable, away(error)),
-        DialError::TooSlow => (
-            Ended::Unreachable,
-            "the connection attempt timed out (connect_timeout)",
-        ),
-        DialError::Files(_) => (Ended::Tls, OUR_FILES),
-        DialError::Handshake(_) => (Ended::Tls, "the TLS handshake with the broker failed"),
-    };
-    let source = std::error::Error::source(error).map(ToString::to_string);
-    debug!(%error, source, "connection attempt failed");
-    End {
-        detail: source,
-        ..End::new(ended, why)
     }
 }

@@ -31,6 +31,8 @@ struct SessionFilter {
     outlived: Vec<u32>,
     /// Whether no route has the filter, and the broker has yet to confirm the UNSUBSCRIBE.
     removed: bool,
+    /// Higher for a filter that was added later. See [`SessionFilters::generation`].
+    generation: Option<u32>,
 }
 
 impl SessionFilter {
@@ -40,6 +42,7 @@ impl SessionFilter {
             no_local,
             outlived: Vec::new(),
             removed: false,
+            generation: None,
         }
     }
 
@@ -53,6 +56,7 @@ impl SessionFilter {
             rows.put_filter(&FilterRow {
                 outlived: self.outlived.clone(),
                 removed: self.removed,
+                generation: self.generation,
                 ..FilterRow::new(self.filter.as_str(), options, Some(id))
             })
         })
@@ -69,6 +73,7 @@ impl SessionFilters {
                 no_local: row.id.is_none() || row.options().is_some_and(|options| options.no_local),
                 outlived: row.outlived.clone(),
                 removed: row.removed,
+                generation: row.generation,
             })
         });
         Self {
@@ -101,6 +106,13 @@ impl SessionFilters {
         entry.map_or(&[], |entry| &entry.outlived)
     }
 
+    /// Returns the age of a filter. For every queued message that matches two filters, the broker
+    /// has a copy for the one with the lower generation.
+    pub(super) fn generation(&self, filter: &TopicFilter) -> Option<u32> {
+        let entry = self.filters.iter().find(|entry| entry.filter == *filter);
+        entry?.generation
+    }
+
     /// Records the filters that a new connection subscribes to.
     pub(super) fn update(&mut self, wanted: &[&TopicFilter], no_local: bool, has_session: bool) {
         let rows = self.rows.as_ref();
@@ -121,10 +133,15 @@ impl SessionFilters {
                 self.synced = entry.write(rows);
             }
         }
+        let newest = self.filters.iter().map(|entry| entry.generation).max();
+        let generation = newest.map(|newest| newest.map_or(1, |newest| newest + 1));
         for &filter in wanted {
             let mut known = self.filters.iter_mut();
             let Some(entry) = known.find(|entry| entry.filter == *filter) else {
-                let entry = SessionFilter::new(filter.clone(), no_local);
+                let entry = SessionFilter {
+                    generation,
+                    ..SessionFilter::new(filter.clone(), no_local)
+                };
                 self.synced = entry.write(rows);
                 self.filters.push(entry);
                 continue;
@@ -133,7 +150,9 @@ impl SessionFilters {
                 continue;
             }
             entry.no_local |= no_local;
-            if !std::mem::take(&mut entry.removed) {
+            if std::mem::take(&mut entry.removed) {
+                entry.generation = generation;
+            } else {
                 entry.outlived.extend(&removed);
                 let excess = entry.outlived.len().saturating_sub(MAX_OUTLIVED);
                 entry.outlived.drain(..excess);

@@ -8,17 +8,18 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::config::Broker;
+use super::driver::Opened;
 use super::end::{End, describe};
-use super::metrics::Ended;
 use crate::codec::{
-    ClientId, Connack, Connect, ConnectProperties, Packet, QoS, ReasonCode, Version, Violation,
-    Will, WillProperties,
+    ClientId, Connack, Connect, ConnectProperties, Packet, Password, QoS, ReasonCode, UserName,
+    Version, Violation, Will, WillProperties,
 };
 use crate::io::ReadBuffer;
-use crate::state::{Beat, ClientConnection, Granted, ServerEvent};
+use crate::state::{Beat, ClientConnection, ClientTerms, ServerEvent};
+use weida_net::DisconnectKind;
 
 /// Topic aliases, each way.
-pub(super) const ALIASES: u16 = 16;
+const ALIASES: u16 = 16;
 
 /// Payloads up to this size are read even if they exceed `max_message_bytes`, so that their dead
 /// letters are complete. Larger ones are skipped as they arrive.
@@ -30,10 +31,15 @@ const HEADER_BYTES: usize = 512 << 10;
 ///
 /// CONNECT does not announce it, because a broker silently discards what exceeds a client's
 /// Maximum Packet Size [MQTT-3.1.2-25].
-pub(super) fn max_packet(broker: &Broker) -> NonZeroU32 {
-    let bytes = broker.max_message_bytes.max(DEAD_LETTER_BYTES) + HEADER_BYTES;
+fn max_packet(max_message_bytes: usize) -> NonZeroU32 {
+    let bytes = max_message_bytes.max(DEAD_LETTER_BYTES) + HEADER_BYTES;
     let bytes = u32::try_from(bytes).ok().and_then(NonZeroU32::new);
     bytes.unwrap_or(NonZeroU32::MAX)
+}
+
+/// Returns the version as the status shows it.
+pub(super) const fn version_name(version: Version) -> &'static str {
+    if version.is_v5() { "5" } else { "3.1.1" }
 }
 
 /// What we ask for.
@@ -44,12 +50,17 @@ pub(super) fn connect(
     persistent: bool,
 ) -> Connect {
     let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+    let (user_name, password) = (
+        broker.common.username.as_deref(),
+        broker.common.password.as_ref(),
+    );
     Connect {
         clean_start: !persistent,
-        keep_alive_secs: u16::try_from(broker.keep_alive.as_secs()).unwrap_or(u16::MAX),
-        user_name: broker.user_name.clone(),
-        password: broker.password.clone(),
-        will: broker.availability.clone().map(|topic| Will {
+        keep_alive_secs: u16::try_from(broker.options.mqtt.keep_alive.get().as_secs())
+            .unwrap_or(u16::MAX),
+        user_name: user_name.and_then(|name| UserName::parse(name).ok()),
+        password: password.map(|secret| Password::new(secret.expose().to_owned().into())),
+        will: broker.availability().map(|topic| Will {
             topic,
             payload: bytes::Bytes::from_static(b"offline"),
             qos: QoS::AtMostOnce,
@@ -59,8 +70,9 @@ pub(super) fn connect(
         properties: match version {
             Version::V311 => ConnectProperties::default(),
             Version::V5 => ConnectProperties {
-                session_expiry_secs: persistent.then(|| secs(broker.session_expiry)),
-                receive_maximum: NonZeroU16::new(broker.receive_maximum),
+                session_expiry_secs: persistent
+                    .then(|| secs(broker.options.mqtt.session_expiry.get())),
+                receive_maximum: NonZeroU16::new(broker.options.mqtt.receive_maximum.as_u16()),
                 topic_alias_maximum: Some(ALIASES),
                 ..ConnectProperties::default()
             },
@@ -69,25 +81,32 @@ pub(super) fn connect(
     }
 }
 
-/// Says CONNECT and waits for what the broker thinks of it.
+/// Sends CONNECT and waits for the CONNACK.
 pub(super) async fn greet<S>(
-    stream: &mut S,
-    read: &mut ReadBuffer,
-    connection: &mut ClientConnection,
-    connect: &Packet,
-) -> Result<Granted, End>
+    mut stream: S,
+    broker: &Broker,
+    connect: Connect,
+    max_message_bytes: usize,
+) -> Result<Opened<S>, End>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
-    let silent = End::new(Ended::Handshake, "timed out waiting for CONNACK");
+    let terms = ClientTerms {
+        max_packet_bytes: max_packet(max_message_bytes),
+        max_inflight: broker.max_inflight,
+        topic_aliases: ALIASES,
+    };
+    let mut connection = ClientConnection::new(&connect, terms, Instant::now().into_std());
+    let (connect, mut read) = (Packet::Connect(Box::new(connect)), ReadBuffer::new());
+    let silent = End::new(DisconnectKind::Handshake, "timed out waiting for CONNACK");
     let deadline = match connection.beat(Instant::now().into_std()) {
         Beat::Until(Some(at)) => Instant::from_std(at).saturating_duration_since(Instant::now()),
         _ => Duration::ZERO,
     };
     let mut out = bytes::BytesMut::new();
-    if connection.write(connect, &mut out).is_err() {
+    if connection.write(&connect, &mut out).is_err() {
         return Err(End::new(
-            Ended::Refused,
+            DisconnectKind::Refused,
             "the client ID or credentials cannot be encoded in this MQTT version",
         ));
     }
@@ -100,56 +119,64 @@ where
                 Ok(Some(event)) => return Some(Ok(event)),
                 Err(violation) => return Some(Err(violation)),
             }
-            let got = poll_fn(|cx| read.poll_fill(stream, cx)).await;
+            let got = poll_fn(|cx| read.poll_fill(&mut stream, cx)).await;
             got.ok().filter(|count| *count > 0)?;
         }
     };
     match timeout(deadline, greeted).await {
         Err(_elapsed) => Err(silent),
         Ok(None) => Err(End::new(
-            Ended::Handshake,
+            DisconnectKind::Handshake,
             "the broker closed the connection before sending CONNACK",
         )),
-        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => Ok(granted),
+        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => Ok(Opened {
+            stream,
+            read,
+            connection,
+            granted,
+        }),
         Ok(Some(Ok(ServerEvent::Refused(connack)))) => Err(refused(*connack)),
         // A 3.1.1 broker tells a 5.0 client so in its own words, which are malformed in ours.
         Ok(Some(Err(Violation::AckCode { .. } | Violation::Truncated { .. }))) => Err(End {
             code: Some(ReasonCode::UnsupportedProtocolVersion),
             ..End::new(
-                Ended::Refused,
+                DisconnectKind::Refused,
                 "the broker does not support this MQTT version",
             )
         }),
         Ok(Some(Ok(_) | Err(_))) => Err(End::new(
-            Ended::ProtocolError,
+            DisconnectKind::ProtocolError,
             "the server did not send a valid CONNACK; check that the URL points to an MQTT broker",
         )),
     }
 }
 
 fn refused(connack: Connack) -> End {
-    let (ended, why) = match connack.reason {
+    let (kind, why) = match connack.reason {
         ReasonCode::UnsupportedProtocolVersion => (
-            Ended::Refused,
+            DisconnectKind::Refused,
             "the broker does not support this MQTT version",
         ),
         ReasonCode::ClientIdentifierNotValid => {
-            (Ended::Refused, "the broker rejected the client ID")
+            (DisconnectKind::Refused, "the broker rejected the client ID")
         }
         ReasonCode::BadUserNameOrPassword => (
-            Ended::Refused,
+            DisconnectKind::Refused,
             "the broker rejected the login: bad user name or password",
         ),
         ReasonCode::NotAuthorized => (
-            Ended::Refused,
+            DisconnectKind::Refused,
             "the broker rejected the login: not authorized",
         ),
-        ReasonCode::Banned => (Ended::Refused, "the broker has banned this client"),
+        ReasonCode::Banned => (DisconnectKind::Refused, "the broker has banned this client"),
         ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
-            Ended::Redirected,
+            DisconnectKind::Redirected,
             "the broker redirected the connection to another server",
         ),
-        _ => (Ended::Refused, "the broker rejected the connection"),
+        _ => (
+            DisconnectKind::Refused,
+            "the broker rejected the connection",
+        ),
     };
     End {
         code: Some(connack.reason),
@@ -158,6 +185,6 @@ fn refused(connack: Connack) -> End {
             connack.properties.reason_string.as_ref(),
         )),
         reference: connack.properties.server_reference,
-        ..End::new(ended, why)
+        ..End::new(kind, why)
     }
 }

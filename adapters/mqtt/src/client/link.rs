@@ -1,6 +1,9 @@
-//! One connection after the other to one broker, for ever: where to, in which version, how long to wait, and what each
-//! leaves to the next. [mqtt 13]
+//! One connection to a broker, and its successors.
+//!
+//! [`keep_connected`] runs the reconnect loop. This module adds what is specific to MQTT: the
+//! protocol version, redirects, takeovers, and the session that outlasts each connection.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,352 +11,277 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::ConnectionState;
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, Retry, ServerPool, keep_connected,
+};
 
-use super::config::{BrokerAddr, VersionChoice};
+use super::config::URLS;
 use super::dial::Dial;
 use super::driver::{Driver, Opened};
-use super::end::{End, is_broken, unreachable};
-use super::greet::{ALIASES, connect, greet, max_packet};
+use super::end::End;
+use super::greet::{connect, greet, version_name};
 use super::memory::Memory;
-use super::metrics::{BrokerState, BrokerStatus, Ended};
-use super::pacing::{Ending, Pacing};
-use super::renewal::Orders;
-use crate::codec::{ClientId, Packet, ReasonCode, Utf8Bytes, Version};
-use crate::io::{ReadBuffer, close};
-use crate::state::{ClientConnection, ClientTerms};
+use super::reload::Updates;
+use crate::codec::{ClientId, ReasonCode, Utf8Bytes, Version};
+use crate::config::VersionChoice;
+use crate::io::close;
 use crate::store::BrokerRows;
 
-/// How long a broker that does not speak 5.0 is spoken to in 3.1.1 at once.
+/// How long MQTT 3.1.1 is tried first at a broker that does not support MQTT 5.
 const REMEMBER_VERSION: Duration = Duration::from_secs(600);
+/// The longest delay after a connection that a message may have ended. The route needs several
+/// connections to identify a poison message, and the other messages wait for that.
+const INTERRUPTED_MAX: Duration = Duration::from_secs(2);
+/// This many takeovers within [`TAKEOVER_WINDOW`] mean that another process has our client ID.
+const TAKEOVERS: usize = 3;
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
+/// The delay that stops the two processes from disconnecting each other in turn.
+const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 
-/// The connections of one shard of a broker's routes.
+const RELOADED: &str = "the configuration has changed";
+
+/// One of a broker's connections, with its share of the routes.
 pub(super) struct Link<D> {
     pub(super) dial: D,
+    pub(super) pool: ServerPool,
     pub(super) memory: Memory,
     pub(super) client_id: ClientId,
-    /// The broker is to keep our session while we are away.
-    pub(super) persistent: bool,
-    /// A route needs more than QoS 0: what is unfinished outlives connections, and the process where there is a store.
+    /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
     pub(super) keeps: bool,
     /// Whether the connection started without a route.
     pub(super) is_unused: bool,
     /// Where the session is stored once a reload adds a route that needs one.
     pub(super) spare_rows: Option<BrokerRows>,
+    /// The largest payload that a route accepts from the broker.
+    pub(super) max_message_bytes: usize,
     pub(super) drain: Duration,
-    pub(super) place: Place,
-    /// Another configuration.
-    pub(super) orders: Arc<Orders>,
+    pub(super) history: History,
+    pub(super) updates: Arc<Updates>,
 }
 
-/// Where to go next, and in which version.
+/// What earlier connections have shown about the broker.
 #[derive(Debug, Default)]
-pub(super) struct Place {
-    /// Position in the broker's list of addresses.
-    at: usize,
-    /// Where the broker sent us; `true` when for good.
-    redirect: Option<(BrokerAddr, bool)>,
-    /// 5.0 was not understood: try once in 3.1.1.
+pub(super) struct History {
+    /// A redirect that the pool has yet to follow, and whether it is permanent.
+    redirect: Option<(BrokerUrl, bool)>,
+    /// Whether the next attempt uses MQTT 3.1.1, because MQTT 5 was not understood.
     try_v311: bool,
     /// Whether the last connection used MQTT 5.
     spoke_v5: bool,
     /// MQTT 5 attempts that were closed without a CONNACK since the last connection.
     closes: u32,
-    /// 3.1.1 was understood; until then it comes first.
+    /// Until when MQTT 3.1.1 is tried first.
     v311_until: Option<Instant>,
-    /// The broker had a session of ours when we left.
+    /// Whether the broker had our session at the last disconnect.
     has_session: bool,
+    takeovers: VecDeque<Instant>,
 }
 
-/// A connection, or an attempt at one, that is over.
-struct Over {
-    end: End,
-    opened: Option<Instant>,
-    useful: bool,
-    /// Whether a message in flight may have ended it.
-    interrupted: bool,
-    version: Version,
+impl History {
+    /// Records a takeover, and returns the delay before the next attempt.
+    fn taken_over(&mut self, now: Instant) -> Retry {
+        self.takeovers
+            .retain(|time| now.duration_since(*time) < TAKEOVER_WINDOW);
+        self.takeovers.push_back(now);
+        if self.takeovers.len() < TAKEOVERS {
+            return Retry::Backoff;
+        }
+        self.takeovers.clear();
+        Retry::After(TAKEOVER_PAUSE)
+    }
 }
 
 impl<D: Dial> Link<D> {
-    /// Keeps the broker connected until `stop`; then what is on its way has `drain` to finish.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut pacing = Pacing::new(self.memory.broker.reconnect);
-        let orders = Arc::clone(&self.orders);
-        while !stop.is_cancelled() {
-            while let Some(fresh) = orders.take() {
-                self.keeps |= fresh.keeps;
-                if let Some(rows) = self.spare_rows.take_if(|_| self.keeps) {
-                    rows.lives(&self.memory.broker.name, self.client_id.as_str());
-                    self.memory.restore(rows, None);
-                }
-                self.memory.renew(fresh);
-                self.place.redirect = None;
-                self.persistent = self.keeps && !self.memory.broker.clean_start;
-                pacing = Pacing::new(self.memory.broker.reconnect);
-            }
-            let opened = async {
-                tokio::select! {
-                    biased;
-                    () = orders.told() => None,
-                    opened = self.open() => Some(opened),
-                }
-            };
-            let Some(opened) = stop.run_until_cancelled(opened).await else {
-                break;
-            };
-            let Some(over) = opened else { continue };
-            let over = match over {
-                Ok(opened) => self.serve(opened, &stop).await,
-                Err(over) => over,
-            };
-            if over.end.ended == Ended::Shutdown {
-                self.memory.metrics.ended(Ended::Shutdown).add(1);
-                break;
-            }
-            // The next attempt may go elsewhere.
-            let addr = self.addr();
-            let ending = self.judge(&over);
-            let wait = pacing.next(ending, over.opened, Instant::now(), &mut rand::rng());
-            self.tell(&over, &addr, wait);
-            let metrics = Arc::clone(&self.memory.metrics);
-            let patience = async {
-                tokio::select! {
-                    () = sleep(wait) => {}
-                    () = metrics.asked_again() => {}
-                    () = orders.told() => {}
-                }
-            };
-            if stop.run_until_cancelled(patience).await.is_none() {
-                break;
-            }
-        }
-        let state = ConnectionState::Reconnecting("the gateway is shutting down".into());
+    /// Stays connected until `shutdown`, and then gives messages in flight `drain` to finish.
+    pub(super) async fn run(mut self, shutdown: CancellationToken) {
+        let (pool, status) = (self.pool.clone(), self.memory.metrics.status.connection());
+        keep_connected(&mut self, &pool, status, &shutdown).await;
+        let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
         self.memory.ends.closed(&state);
     }
 
-    fn addr(&self) -> BrokerAddr {
-        let addrs = &self.memory.broker.addrs;
-        match &self.place.redirect {
-            Some((addr, _)) => addr.clone(),
-            None => addrs[self.place.at % addrs.len()].clone(),
-        }
+    /// Returns whether the broker should keep the session between connections.
+    fn is_persistent(&self) -> bool {
+        self.keeps && !self.memory.broker.options.mqtt.clean_start
     }
 
-    fn version(&self) -> Version {
-        let known = self.place.v311_until.is_some_and(|at| Instant::now() < at);
-        match self.memory.broker.version {
-            VersionChoice::V5 => Version::V5,
+    fn next_version(&self) -> Version {
+        let is_known = self
+            .history
+            .v311_until
+            .is_some_and(|until| Instant::now() < until);
+        match self.memory.broker.options.mqtt.version {
             VersionChoice::V311 => Version::V311,
-            VersionChoice::Auto if self.place.try_v311 || known => Version::V311,
-            VersionChoice::Auto => Version::V5,
+            VersionChoice::Auto if self.history.try_v311 || is_known => Version::V311,
+            VersionChoice::V5 | VersionChoice::Auto => Version::V5,
         }
     }
 
-    /// Dials, says CONNECT and hears CONNACK.
-    #[expect(
-        clippy::needless_pass_by_ref_mut,
-        reason = "held across an await, a shared reference would ask the routes to be Sync"
-    )]
-    async fn open(&mut self) -> Result<Opened<D::Stream>, Over> {
-        let version = self.version();
-        let over = |end| Over {
-            end,
-            opened: None,
-            useful: false,
-            interrupted: false,
-            version,
+    /// Returns whether a failed handshake suggests that the broker only supports MQTT 3.1.1.
+    fn falls_back(&mut self, end: &End, version: Version) -> bool {
+        let history = &mut self.history;
+        // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
+        let is_closed = end.kind == DisconnectKind::Handshake && version == Version::V5;
+        history.closes = history.closes.saturating_add(is_closed.into());
+        let closes_needed = if history.spoke_v5 { 16 } else { 2 };
+        let is_unsupported = end.code == Some(ReasonCode::UnsupportedProtocolVersion)
+            || (is_closed && history.closes >= closes_needed);
+        let is_auto = self.memory.broker.options.mqtt.version == VersionChoice::Auto;
+        is_unsupported && is_auto && version == Version::V5
+    }
+
+    /// Describes the end of a connection or handshake, and chooses the delay after it.
+    fn disconnect(&mut self, end: &End, url: &BrokerUrl, is_interrupted: bool) -> Disconnect {
+        let retry = match end.kind {
+            DisconnectKind::Redirected => self.redirected(end, url),
+            DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
+            DisconnectKind::Requested => Retry::Now,
+            _ if is_interrupted => Retry::AtMost(INTERRUPTED_MAX),
+            _ if end.is_login_rejected() => Retry::Slow,
+            _ => Retry::Backoff,
         };
-        let addr = self.addr();
-        debug!(%addr, ?version, "dialling");
-        let dialled = self.dial.dial(&self.memory.broker, &addr).await;
-        let mut stream = dialled.map_err(|error| over(unreachable(&error)))?;
-        let connect = connect(
-            &self.memory.broker,
-            &self.client_id,
-            version,
-            self.persistent,
+        end.disconnect().with_retry(retry)
+    }
+
+    fn redirected(&mut self, end: &End, from: &BrokerUrl) -> Retry {
+        let reference = end.reference.as_ref().map_or("", Utf8Bytes::as_str);
+        let mut servers = reference.split(' ');
+        let server = servers.find_map(|text| URLS.parse_authority(text, from.tls).ok());
+        let Some(url) = server.filter(|_| self.memory.broker.options.mqtt.follow_redirect) else {
+            return Retry::Slow;
+        };
+        info!(addr = %url, "following broker redirect");
+        self.history.redirect = Some((url, end.code == Some(ReasonCode::ServerMoved)));
+        Retry::Backoff
+    }
+
+    /// Records what a CONNACK shows, and warns if messages are at risk.
+    fn connected(&mut self, opened: &Opened<D::Stream>) {
+        let (granted, is_persistent) = (&opened.granted, self.is_persistent());
+        let history = &mut self.history;
+        (history.spoke_v5, history.closes) = (granted.version == Version::V5, 0);
+        if granted.version == Version::V311 {
+            history.v311_until = Some(Instant::now() + REMEMBER_VERSION);
+        }
+        debug!(
+            session_present = granted.session_present,
+            "broker accepted the connection"
         );
-        let terms = ClientTerms {
-            max_packet_bytes: max_packet(&self.memory.broker),
-            max_inflight: self.memory.broker.max_inflight,
-            topic_aliases: ALIASES,
-        };
-        let now = Instant::now().into_std();
-        let mut connection = ClientConnection::new(&connect, terms, now);
-        let mut read = ReadBuffer::new();
-        let connect = Packet::Connect(Box::new(connect));
-        let granted = greet(&mut stream, &mut read, &mut connection, &connect).await;
-        let granted = granted.map_err(over)?;
-        Ok(Opened {
-            stream,
-            read,
-            connection,
-            granted,
-        })
-    }
-
-    async fn serve(&mut self, open: Opened<D::Stream>, stop: &CancellationToken) -> Over {
-        let opened = Instant::now();
-        let granted = open.granted;
-        let version = granted.version;
-        let place = &mut self.place;
-        (place.spoke_v5, place.closes) = (version == Version::V5, 0);
-        if version == Version::V311 && self.memory.broker.version == VersionChoice::Auto {
-            place.try_v311 = false;
-            place.v311_until = Some(opened + REMEMBER_VERSION);
-        }
-        let metrics = Arc::clone(&self.memory.metrics);
-        metrics.connects.add(1);
-        if place.has_session && !granted.session_present {
-            metrics.session_lost.add(1);
+        if history.has_session && !granted.session_present {
+            self.memory.metrics.session_lost.add(1);
             warn!("broker lost the session, messages may be missing");
         }
-        place.has_session = self.persistent;
-        if self.persistent && granted.session_expiry_secs == 0 {
+        history.has_session = is_persistent;
+        if is_persistent && granted.session_expiry_secs == 0 {
             warn!(
                 "broker does not persist the session, messages published while disconnected will be lost"
             );
         }
-        info!(addr = %self.addr(), ?version, session_present = granted.session_present, "connected");
-        metrics.set_status(
-            self.memory.link,
-            BrokerStatus {
-                state: BrokerState::Running,
-                reason: None,
-                since: opened,
-                version: Some(version),
-            },
-        );
-        let orders = Arc::clone(&self.orders);
-        let mut driver = Driver::new(&mut self.memory, open, stop.clone());
-        let cut = async {
-            stop.cancelled().await;
-            sleep(self.drain).await;
+    }
+}
+
+impl<D: Dial> Connector for Link<D> {
+    type Connection = Opened<D::Stream>;
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
+        let version = self.next_version();
+        self.history.try_v311 = false;
+        let (broker, dial) = (&*self.memory.broker, &self.dial);
+        let request = connect(broker, &self.client_id, version, self.is_persistent());
+        let max_message_bytes = self.max_message_bytes;
+        let attempt = async move {
+            let stream = dial.dial(broker, url).await?;
+            Ok(greet(stream, broker, request, max_message_bytes).await)
+        };
+        let greeted: Result<_, Disconnect> = tokio::select! {
+            biased;
+            () = self.updates.available() => Err(Disconnect::new(DisconnectKind::Requested, RELOADED)),
+            greeted = attempt => greeted,
+        };
+        greeted?.map_err(|end| {
+            self.history.try_v311 = self.falls_back(&end, version);
+            match self.history.try_v311 {
+                true => Disconnect::new(end.kind, end.why).with_retry(Retry::Now),
+                false => self.disconnect(&end, url, false),
+            }
+        })
+    }
+
+    async fn serve(&mut self, opened: Self::Connection, link: weida_net::Link<'_>) -> Disconnect {
+        self.connected(&opened);
+        let (updates, drain) = (Arc::clone(&self.updates), self.drain);
+        let mut driver = Driver::new(&mut self.memory, opened, link);
+        let drained = async {
+            link.shutdown.cancelled().await;
+            sleep(drain).await;
         };
         let end = tokio::select! {
             biased;
             end = driver.serve() => end,
-            () = cut => End::new(Ended::Shutdown, "the gateway is shutting down").saying(ReasonCode::Success),
-            () = metrics.asked_again() => {
-                End::new(Ended::Asked, "an operator requested a reconnect").saying(ReasonCode::Success)
-            }
-            () = orders.told() => {
-                driver.close_soon(End::new(Ended::Asked, "the configuration has changed"));
+            () = drained => End::planned(&Disconnect::SHUTDOWN),
+            () = link.status.reconnect_requested() => End::planned(&Disconnect::REQUESTED),
+            () = updates.available() => {
+                driver.close_soon(End::new(DisconnectKind::Requested, RELOADED));
                 driver.serve().await
             }
         };
-        let useful = driver.was_useful();
+        let made_progress = driver.was_useful();
         let (stream, write) = driver.farewell(&end);
-        let interrupted = self.memory.outbox.on_wire() > 0 && end.may_be_caused_by_message();
-        let reason = end.explain(&self.addr());
+        let is_interrupted = self.memory.outbox.on_wire() > 0 && end.may_be_caused_by_message();
+        let disconnect = self.disconnect(&end, link.url, is_interrupted);
+        let reason = format!("{disconnect} ({})", link.url).into();
         self.memory
-            .disconnected(&end, &reason, useful, orders.is_left());
+            .disconnected(&end, &reason, made_progress, updates.is_abandoned());
         if end.say.is_some() {
             close(stream, write).await;
         }
-        Over {
-            end,
-            opened: Some(opened),
-            useful,
-            interrupted,
-            version,
-        }
+        // A takeover must back off however well the connection worked.
+        disconnect.with_progress(made_progress && end.kind != DisconnectKind::TakenOver)
     }
 
-    /// What the end means for the next attempt: another address, another version, patience.
-    fn judge(&mut self, over: &Over) -> Ending {
-        let place = &mut self.place;
-        let auto = self.memory.broker.version == VersionChoice::Auto;
-        let code = over.end.code;
-        // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
-        let is_closed = over.end.ended == Ended::Handshake && over.version == Version::V5;
-        place.closes = place.closes.saturating_add(is_closed.into());
-        let closes_needed = if place.spoke_v5 { 16 } else { 2 };
-        let foreign = code == Some(ReasonCode::UnsupportedProtocolVersion)
-            || (is_closed && place.closes >= closes_needed);
-        if over.opened.is_none() && foreign && auto && over.version == Version::V5 {
-            place.try_v311 = true;
-            return Ending::Redirected;
+    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        // The pool would have taken an earlier redirect for the attempt that has just failed.
+        if let Some((url, is_permanent)) = self.history.redirect.take() {
+            self.pool.redirect(url, is_permanent);
         }
-        if over.opened.is_none() {
-            place.try_v311 = false;
-            place.at = place.at.wrapping_add(1);
-            // A place that was only lent is given up when it does not answer.
-            if matches!(place.redirect, Some((_, false))) {
-                place.redirect = None;
-            }
-        }
-        match over.end.ended {
-            Ended::Redirected if self.memory.broker.follow_redirect => {
-                let tls = self.addr().tls;
-                let reference = over.end.reference.as_ref().map(Utf8Bytes::as_str);
-                let named = reference.unwrap_or_default().split(' ');
-                let found = named
-                    .filter_map(|text| BrokerAddr::from_host(text, tls).ok())
-                    .next();
-                match found {
-                    Some(addr) => {
-                        info!(%addr, "following broker redirect");
-                        let moved = code == Some(ReasonCode::ServerMoved);
-                        self.place.redirect = Some((addr, moved));
-                        Ending::Barren
-                    }
-                    None => Ending::Refused,
-                }
-            }
-            Ended::Redirected => Ending::Refused,
-            Ended::TakenOver => Ending::TakenOver,
-            Ended::Asked => Ending::Redirected,
-            _ if over.interrupted && over.useful => Ending::InterruptedProgress,
-            _ if over.interrupted => Ending::Interrupted,
-            Ended::Refused
-                if matches!(
-                    code,
-                    Some(
-                        ReasonCode::BadUserNameOrPassword
-                            | ReasonCode::NotAuthorized
-                            | ReasonCode::Banned
-                    )
-                ) =>
-            {
-                Ending::Refused
-            }
-            _ if over.useful => Ending::Progress,
-            _ => Ending::Barren,
-        }
+        self.memory.ends.closed(&disconnect.route_state(url));
     }
 
-    /// Says how it ended: to the counters, the status, the routes, and once per reason to the log.
-    fn tell(&mut self, over: &Over, addr: &BrokerAddr, wait: Duration) {
-        let Over { end, .. } = over;
-        let metrics = &self.memory.metrics;
-        metrics.ended(end.ended).add(1);
-        let broken = is_broken(end);
-        let state = match broken {
-            true => BrokerState::Broken,
-            false => BrokerState::Connecting,
-        };
-        let (why, code) = (end.why, end.code.map(tracing::field::debug));
-        let detail = end.detail.as_deref();
-        if end.ended == Ended::Asked {
-            info!(reason = why, "reconnecting to broker");
-        } else if metrics.status().reason != Some(why) {
-            warn!(reason = why, %addr, code, detail, retry_in = ?wait, "no connection to the broker");
-        } else {
-            debug!(reason = why, %addr, code, detail, retry_in = ?wait, "no connection to the broker");
+    fn version(&self, opened: &Self::Connection) -> Option<String> {
+        Some(version_name(opened.granted.version).to_owned())
+    }
+
+    async fn idle(&mut self) {
+        self.updates.available().await;
+        while let Some(update) = self.updates.take() {
+            self.keeps |= update.keeps;
+            if let Some(rows) = self.spare_rows.take_if(|_| self.keeps) {
+                rows.lives(&self.memory.broker.name, self.client_id.as_str());
+                self.memory.restore(rows, None);
+            }
+            let (broker, previous) = (update.broker, &self.memory.broker);
+            // With the same addresses, the pool stays with the server that works.
+            if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
+                self.pool.reconfigure(broker.urls.clone(), broker.reconnect);
+            }
+            self.max_message_bytes = update.max_message_bytes;
+            self.memory.broker = broker;
+            self.memory.subscriptions = Arc::new(update.subscriptions);
+            self.memory.ends.renew(update.ends);
         }
-        metrics.set_status(
-            self.memory.link,
-            BrokerStatus {
-                state,
-                reason: Some(why),
-                since: Instant::now(),
-                version: None,
-            },
-        );
-        self.memory.ends.closed(&match broken {
-            true => ConnectionState::Failed(end.explain(addr)),
-            false => ConnectionState::Reconnecting(end.explain(addr)),
-        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn third_takeover_within_a_minute_pauses_reconnecting() {
+        let (mut history, start) = (History::default(), Instant::now());
+        let mut taken_over = |secs| history.taken_over(start + Duration::from_secs(secs));
+        assert_eq!([0, 30, 70].map(&mut taken_over), [Retry::Backoff; 3]);
+        assert_eq!(taken_over(80), Retry::After(TAKEOVER_PAUSE));
+        assert_eq!(taken_over(400), Retry::Backoff);
     }
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::{MessageId, Outcome, Reason, RouteId};
+use weida_net::DisconnectKind;
 
 use super::config::Broker;
 use super::echo::EchoWindow;
 use super::end::End;
 use super::filters::SessionFilters;
 use super::inbox::Inbox;
-use super::metrics::{BrokerMetrics, Ended};
+use super::metrics::BrokerMetrics;
 use super::plan::Subscriptions;
 use super::record::{Kept, Record, Sent};
 use super::retained::Retained;
@@ -31,8 +32,6 @@ const MAX_LOSSES: u8 = 4;
 
 /// What outlives the connections of one link.
 pub(super) struct Memory {
-    /// Which of the broker's connections this is.
-    pub(super) link: usize,
     pub(super) broker: Arc<Broker>,
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) subscriptions: Arc<Subscriptions>,
@@ -60,14 +59,12 @@ pub(super) struct Memory {
 
 impl Memory {
     pub(super) fn new(
-        link: usize,
         broker: Arc<Broker>,
         metrics: Arc<BrokerMetrics>,
         subscriptions: Arc<Subscriptions>,
         ends: BrokerEnds,
     ) -> Self {
         Self {
-            link,
             broker,
             metrics,
             subscriptions,
@@ -230,7 +227,7 @@ impl Memory {
     ) {
         let mut is_suspect = end.may_be_caused_by_message();
         // A broker that stays overloaded must not make its oldest messages look like poison.
-        let spends_attempt = is_suspect || made_progress || end.ended == Ended::Shutdown;
+        let spends_attempt = is_suspect || made_progress || end.kind == DisconnectKind::Shutdown;
         let (ends, held) = (&mut self.ends, &mut self.held);
         ends.sinks.flush();
         let mut poison = None;
@@ -259,7 +256,7 @@ impl Memory {
         });
         ends.sinks.return_unsent(None);
         // The next run sends the stored messages that their sources will not send again.
-        let keeps_rows = end.ended == Ended::Shutdown && !is_removed;
+        let keeps_rows = end.kind == DisconnectKind::Shutdown && !is_removed;
         let rows = removed.into_iter().filter_map(|sent| sent.kept);
         for kept in rows.filter(|_| !keeps_rows).chain(poison) {
             self.record.finished(&kept);
@@ -278,10 +275,11 @@ impl Memory {
         let present = granted.session_present;
         self.inbox.connect(present);
         self.echo.extend(now);
-        self.resubscribed = match present && !granted.version.is_v5() && !self.broker.retain_sync {
-            true => self.filters.current().cloned().collect(),
-            false => Vec::new(),
-        };
+        self.resubscribed =
+            match present && !granted.version.is_v5() && !self.broker.options.mqtt.retain_sync {
+                true => self.filters.current().cloned().collect(),
+                false => Vec::new(),
+            };
         if !present {
             self.held.clear();
             // The broker has forgotten that it had them, and we know no more of them than their identifiers.
@@ -301,14 +299,21 @@ impl Memory {
         if !present {
             self.inherited = Some(false);
         }
-        if !present || self.broker.retain_sync || !granted.version.is_v5() {
+        if !present || self.broker.options.mqtt.retain_sync || !granted.version.is_v5() {
             self.retained.begin(now);
         }
-        self.metrics.window(granted.send_window);
+        self.metrics
+            .status
+            .set_send_window(granted.send_window.into());
         let wanted: Vec<_> = self.subscriptions.filters().collect();
-        self.filters.update(&wanted, self.broker.no_local, present);
-        let outlived = |filter: &TopicFilter| self.filters.outlived(filter).to_vec();
-        self.ends.sources.set_outlived(outlived);
+        self.filters
+            .update(&wanted, self.broker.options.mqtt.no_local, present);
+        self.ends.sources.set_history(|filter| {
+            (
+                self.filters.generation(filter),
+                self.filters.outlived(filter),
+            )
+        });
     }
 
     /// Messages that the broker refused for now go again.

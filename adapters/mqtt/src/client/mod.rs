@@ -1,29 +1,22 @@
-//! The client of existing MQTT brokers: one connection per `[[broker]]`, and the routes on it. [mqtt 13]
-//!
-//! ```text
-//! link: dial, wait, dial again ──> driver: one connection, one task ──> bridge: the routes
-//!   pacing  version  redirects       plan     retained  echo              sources, sinks
-//! ```
+//! The client of existing MQTT brokers.
 //!
 //! | File | Job |
 //! | --- | --- |
-//! | `config`, `check` | what it is told, and what it refuses |
-//! | `connector` | the public face: make, run |
-//! | `link` | connections that follow each other, and what outlives them |
-//! | `pacing` | when to dial again |
-//! | `dial` | addresses, TCP, TLS |
-//! | `greet` | CONNECT and its answer |
+//! | `config` | the settings of a broker and its routes |
+//! | `connector` | builds and runs the connections to one broker |
+//! | `link` | one connection and its successors: protocol version, redirects, delays |
+//! | `dial`, `greet` | the stream, and CONNECT with its CONNACK |
 //! | `driver` | the loop of one connection |
-//! | `memory`, `record` | what a connection leaves to the next, and a process to the next one |
-//! | `inbox` | what the broker sent and we have not finished |
-//! | `plan` | which filters are asked for, in which packets, and how they stand |
-//! | `retained` | what the broker sends again at every subscribe |
-//! | `echo` | our own messages on their way back, where the protocol has no mark |
-//! | `renewal` | another configuration for what is dialled already |
-//! | `end` | how a connection ended |
-//! | `metrics` | counters and state of one broker |
+//! | `end` | why a connection ended |
+//! | `memory`, `record`, `filters` | the session, across connections and restarts |
+//! | `inbox` | received messages that are not acknowledged yet |
+//! | `plan` | SUBSCRIBE and UNSUBSCRIBE |
+//! | `retained` | retained messages that the broker sends again |
+//! | `echo` | recognises our own messages on MQTT 3.1.1 |
+//! | `reload` | changes the configuration of a running client |
+//! | `probe` | tests a connection |
+//! | `metrics` | the counters of one broker |
 
-mod check;
 mod config;
 mod connector;
 mod dial;
@@ -36,22 +29,19 @@ mod inbox;
 mod link;
 mod memory;
 mod metrics;
-mod pacing;
 mod plan;
+mod probe;
 mod record;
-mod renewal;
+mod reload;
 mod retained;
 
-pub use config::{
-    BadAddr, Broker, BrokerAddr, BrokerSink, BrokerSource, BrokerTls, ConnectorConfig, QosCap,
-    Reconnect, VersionChoice,
-};
-pub use connector::MqttConnector;
-pub use metrics::{BrokerMetrics, BrokerState, BrokerStatus, Ended};
-pub use renewal::{BrokerRenewal, BrokerRenewer, Unchanged};
+pub use config::{Broker, BrokerSink, BrokerSource, ClientConfig, URLS};
+pub use connector::{ClientTask, MqttClient};
+pub use metrics::BrokerMetrics;
 
 pub(crate) use inbox::Disposition;
 pub(crate) use plan::{Standing, Subscriptions, Wanted, subscription_id};
+pub(crate) use probe::probe;
 
 #[cfg(test)]
 mod tests;

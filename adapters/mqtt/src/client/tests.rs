@@ -1,6 +1,7 @@
 //! The connector against a broker that does exactly what a test says, in memory and with the clock in the hand.
 
 mod delivery;
+mod filter_lists;
 mod loops;
 mod outages;
 mod peer;
@@ -21,35 +22,37 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::Process;
+use weida_bridge::config::{Count, Time};
 use weida_bridge::engine::RouteSettings;
+use weida_bridge::status::BrokerState;
 use weida_bridge::{
-    AckOn, ConnectionState, DeliveryClass, Envelope, Fabric, MemoryFabric, MemoryStore,
-    RetainPolicy, Route, RouteId, SourceHandle, Store, Template, Topic, WEIDA,
+    AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, Fabric, GatewayId,
+    MemoryFabric, MemoryStore, RetainPolicy, Route, SourceHandle, Store, Template, Topic, WEIDA,
 };
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
-use super::config::{Broker, BrokerAddr, BrokerSink, BrokerSource, ConnectorConfig};
-use super::connector::{link, restore};
-use super::dial::{Dial, DialError};
-use super::metrics::BrokerMetrics;
-use super::renewal::BrokerRenewer;
+use super::dial::Dial;
+use super::{Broker, BrokerMetrics, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::MQTT;
-use crate::codec::{ClientId, TopicFilter};
-use crate::store::{Bodies, Stored, StoredBrokers};
+use crate::codec::TopicFilter;
+use crate::config::VersionChoice;
+use crate::store::{Bodies, StoredBroker, lease_broker};
 use peer::Peer;
 
 /// Hands the broker's end of every dialled stream to the test.
 struct Wire {
-    streams: mpsc::Sender<(BrokerAddr, DuplexStream)>,
+    streams: mpsc::Sender<(BrokerUrl, DuplexStream)>,
     dialled: Arc<AtomicUsize>,
 }
 
 impl Dial for Wire {
     type Stream = DuplexStream;
 
-    async fn dial(&self, _: &Broker, addr: &BrokerAddr) -> Result<DuplexStream, DialError> {
+    async fn dial(&self, _: &Broker, addr: &BrokerUrl) -> Result<DuplexStream, Disconnect> {
         self.dialled.fetch_add(1, Ordering::Relaxed);
         let (ours, theirs) = tokio::io::duplex(1 << 20);
-        let gone = |_| DialError::Unreachable(std::io::ErrorKind::ConnectionRefused.into());
+        let gone = |_| Disconnect::new(DisconnectKind::Unreachable, "the broker cannot be reached");
         self.streams
             .send((addr.clone(), theirs))
             .await
@@ -62,17 +65,18 @@ impl Dial for Wire {
 struct World {
     fabric: MemoryFabric,
     metrics: Arc<BrokerMetrics>,
-    streams: mpsc::Receiver<(BrokerAddr, DuplexStream)>,
+    streams: mpsc::Receiver<(BrokerUrl, DuplexStream)>,
     dialled: Arc<AtomicUsize>,
-    renewer: BrokerRenewer,
+    client: MqttClient,
     stop: CancellationToken,
     tasks: JoinSet<()>,
     writing: JoinSet<()>,
 }
 
 fn broker() -> Broker {
-    let addr = "mqtt://broker".parse().unwrap();
-    let mut broker = Broker::new("b", addr, ClientId::parse("gw").unwrap());
+    let addr = URLS.parse("mqtt://broker").unwrap();
+    let mut broker = Broker::new("b", vec![addr]);
+    broker.options.mqtt.client_id = Some("gw".into());
     broker.reconnect.jitter = 0.0;
     broker
 }
@@ -95,15 +99,42 @@ fn source(id: &str, filter: &str, qos: u8) -> BrokerSource {
     let filter = TopicFilter::parse(filter).unwrap();
     BrokerSource {
         qos,
-        ..BrokerSource::new(route(id, qos), "b", filter)
+        ..BrokerSource::new(route(id, qos), filter)
     }
 }
 
 fn sink(id: &str, qos: u8) -> BrokerSink {
-    BrokerSink {
-        qos,
-        ..BrokerSink::new(route(id, qos), "b")
+    let mut sink = BrokerSink::new(route(id, qos));
+    sink.to.qos = Count::new(qos.into());
+    sink
+}
+
+fn config(broker: Broker, sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>) -> ClientConfig {
+    ClientConfig {
+        broker,
+        sources,
+        sinks,
+        drain_timeout: Duration::from_secs(5),
     }
+}
+
+/// Returns the context of a new process.
+fn context(fabric: &MemoryFabric, store: Option<&Arc<MemoryStore>>) -> ComponentContext {
+    let process = Process {
+        gateway_id: GatewayId([9; 8]),
+        store: store.map(|store| Arc::clone(store) as Arc<dyn Store>),
+        ..Process::default()
+    };
+    ComponentContext {
+        process: Arc::new(process),
+        ..fabric.context()
+    }
+}
+
+/// Reads the sessions with broker `b`, as a new process does.
+async fn stored(store: &Arc<MemoryStore>) -> StoredBroker {
+    let cx = context(&MemoryFabric::new(), Some(store));
+    lease_broker(&cx, &"b".into()).await.unwrap().unwrap().0
 }
 
 /// Returns a message with a weida topic.
@@ -145,8 +176,7 @@ impl World {
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
     ) -> Self {
-        let store = Arc::clone(store) as Arc<dyn Store>;
-        let stored = Stored::load(store).await.unwrap().take_brokers();
+        let stored = stored(store).await;
         Self::start_with(broker, fabric, sources, sinks, Some(stored))
     }
 
@@ -155,57 +185,50 @@ impl World {
         fabric: MemoryFabric,
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
-        stored: Option<StoredBrokers>,
+        mut stored: Option<StoredBroker>,
     ) -> Self {
-        let config = ConnectorConfig {
-            brokers: vec![broker],
-            sources,
-            sinks,
-            gateway_id: [9; 8],
-            drain_timeout: Duration::from_secs(5),
-        };
-        config.check().unwrap();
-        let metrics = Arc::new(BrokerMetrics::new(1, Instant::now()));
         let (sender, streams) = mpsc::channel(16);
         let dialled = Arc::new(AtomicUsize::new(0));
-        let wire = Wire {
-            streams: sender,
+        let wire = || Wire {
+            streams: sender.clone(),
             dialled: Arc::clone(&dialled),
         };
-        let session = (0, stored.as_ref());
-        let link = link(
-            &config,
-            &config.brokers[0],
-            session,
-            &fabric,
-            &metrics,
-            wire,
-        )
-        .unwrap();
-        let mut links = [link];
+        let (config, cx) = (config(broker, sources, sinks), context(&fabric, None));
+        let (client, mut links) =
+            MqttClient::with_links(&config, &cx, stored.as_mut(), wire).unwrap();
         let stop = CancellationToken::new();
         let (mut tasks, mut writing) = (JoinSet::new(), JoinSet::new());
-        if let Some(mut stored) = stored {
-            restore(&mut links, &mut stored);
+        if let Some(StoredBroker { writer, .. }) = stored {
             let never = CancellationToken::new();
-            let StoredBrokers { writer, .. } = stored;
-            writing.spawn(async move {
-                writer.run(Bodies::default(), never).await.unwrap();
-            });
+            writing.spawn(async move { writer.run(Bodies::default(), never).await.unwrap() });
         }
-        let renewer = BrokerRenewer::new(&config, &links);
-        let [link] = links;
+        let link = links.remove(0);
         tasks.spawn(link.run(stop.clone()));
         Self {
             fabric,
-            metrics,
+            metrics: Arc::clone(client.metrics()),
+            client,
             streams,
             dialled,
-            renewer,
             stop,
             tasks,
             writing,
         }
+    }
+
+    /// Returns how many connections have ended for this reason.
+    fn disconnects(&self, kind: DisconnectKind) -> u64 {
+        self.metrics.status.disconnects(kind.as_str()).get()
+    }
+
+    /// Reloads with these routes, of which the `unchanged` ones keep their handles.
+    fn reload(&self, sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>, unchanged: &[&str]) {
+        let (next, cx) = (
+            config(broker(), sources, sinks),
+            context(&self.fabric, None),
+        );
+        let unchanged = unchanged.iter().map(|&route| route.into()).collect();
+        self.client.prepare(&next, &cx, unchanged).unwrap()();
     }
 
     /// Returns why a route's end is not connected.
@@ -225,7 +248,7 @@ impl World {
     }
 
     /// The broker's end of the next connection, before CONNECT was read.
-    async fn dialled(&mut self) -> (BrokerAddr, Peer) {
+    async fn dialled(&mut self) -> (BrokerUrl, Peer) {
         let hour = Duration::from_secs(3600);
         let (addr, stream) = timeout(hour, self.streams.recv()).await.unwrap().unwrap();
         (addr, Peer::new(stream))

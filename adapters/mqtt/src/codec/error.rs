@@ -5,7 +5,7 @@ use super::{FilterError, PacketId, PacketType, PropertyId, QoS, ReasonCode, Text
 /// How far a [`Violation`] reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Reach {
-    /// One message: its PUBACK or PUBREC carries the code; a 3.1.1 connection follows `legacy_refusal`.
+    /// One message: its PUBACK or PUBREC carries the code; a 3.1.1 connection follows `v3_deny_action`.
     Message,
     /// One filter: its SUBACK or UNSUBACK code says so.
     Subscription,

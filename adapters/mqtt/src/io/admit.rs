@@ -41,11 +41,11 @@ pub(crate) async fn drive<I: Intakes>(
     from: Caller,
     stop: CancellationToken,
 ) {
-    let deadline = Instant::now() + host.config.handshake_timeout;
+    let deadline = Instant::now() + host.config.handshake_timeout();
     // In a box that goes when the session begins: what a login needs is more than what an idle session has.
     let opening = Box::pin(Opening::new(&host, deadline).run(stream, from, &stop));
     let Some((driver, connected)) = opening.await else {
-        host.metrics.closed(Closed::Handshake).add(1);
+        host.metrics.count_closed(Closed::Handshake);
         return;
     };
     let session = connected.claim.attached.session();
@@ -74,7 +74,7 @@ impl<'a, I: Intakes> Opening<'a, I> {
         let connection = Connection::new(host.terms, deadline.into_std());
         Self {
             host,
-            begun: deadline - host.config.handshake_timeout,
+            begun: deadline - host.config.handshake_timeout(),
             deadline,
             read: ReadBuffer::new(),
             connection,
@@ -173,7 +173,10 @@ impl<'a, I: Intakes> Opening<'a, I> {
             "client connected"
         );
         let counted = Counted::new(&self.host.metrics);
-        self.host.metrics.handshakes.record(self.begun.elapsed());
+        self.host
+            .metrics
+            .handshakes
+            .observe(self.begun.elapsed().as_secs_f64());
         // In a box: a future holds what it is given twice.
         let mut driver = Box::new(Driver::new(
             Arc::clone(self.host),

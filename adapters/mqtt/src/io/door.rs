@@ -3,14 +3,14 @@
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
-use tracing::{debug, warn};
+use tracing::warn;
+use weida_bridge::adapter::InheritedSocket;
+use weida_net::configure_socket;
 
 use super::stream::Stream;
 use crate::auth::Caller;
@@ -18,15 +18,6 @@ use crate::config::Bind;
 
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: i32 = 1024;
-
-/// A socket that listens already: whoever started the process opened it, and may keep it open when the process ends.
-#[derive(Debug)]
-pub enum Inherited {
-    /// On a TCP port.
-    Tcp(std::net::TcpListener),
-    /// On a file.
-    Unix(std::os::unix::net::UnixListener),
-}
 
 /// A bound socket that listens.
 #[derive(Debug)]
@@ -47,16 +38,19 @@ impl Door {
         }
     }
 
-    pub(super) fn inherited(socket: Inherited) -> io::Result<Self> {
+    pub(super) fn inherited(socket: InheritedSocket) -> io::Result<Self> {
         match socket {
-            Inherited::Tcp(listener) => {
+            InheritedSocket::Tcp(listener) => {
                 listener.set_nonblocking(true)?;
-                prepare(&listener);
+                configure_socket(&listener);
                 TcpListener::from_std(listener).map(Self::Tcp)
             }
-            Inherited::Unix(listener) => {
+            InheritedSocket::Unix(listener) => {
                 listener.set_nonblocking(true)?;
                 Ok(Self::Unix(UnixListener::from_std(listener)?, None))
+            }
+            InheritedSocket::Udp(_) => {
+                Err(io::Error::other("the inherited socket is a UDP socket"))
             }
         }
     }
@@ -105,27 +99,12 @@ fn tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     }
     socket.bind(&addr.into())?;
     // What it accepts inherits them, which spares five calls for each connection.
-    prepare(&socket);
+    configure_socket(&socket);
     socket.listen(BACKLOG)?;
     // CONNACK acknowledges CONNECT, which spares a packet for each connection. Behind `listen`, which forgets it.
     #[cfg(target_os = "linux")]
     socket.set_tcp_quickack(false)?;
     TcpListener::from_std(socket.into())
-}
-
-/// Small packets leave at once, and clients behind a dead NAT entry are found. [mqtt 3.1]
-pub(crate) fn prepare(socket: impl AsFd) {
-    let keepalive = TcpKeepalive::new()
-        .with_time(Duration::from_secs(60))
-        .with_interval(Duration::from_secs(15))
-        .with_retries(4);
-    let socket = SockRef::from(&socket);
-    let set = socket
-        .set_tcp_nodelay(true)
-        .and_then(|()| socket.set_tcp_keepalive(&keepalive));
-    if let Err(error) = set {
-        debug!(%error, "failed to set socket options");
-    }
 }
 
 /// A socket file of ours; dropped, it is removed.
@@ -183,6 +162,10 @@ fn remove_dead(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use socket2::SockRef;
+
     use super::*;
 
     /// Accepted sockets send small packets at once and find dead clients, though nobody set that on them.

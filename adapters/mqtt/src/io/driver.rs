@@ -465,7 +465,12 @@ impl<I: Intakes> Driver<I> {
 
     /// 5.0 has the quota and is disconnected beyond it; 3.1.1 has none, so it is not read.
     fn max_unacknowledged(&self) -> usize {
-        usize::from(self.host.config.receive_maximum)
+        self.host
+            .config
+            .options
+            .mqtt
+            .receive_maximum
+            .get()
             .saturating_mul(16)
             .max(1024)
     }
@@ -516,7 +521,7 @@ impl<I: Intakes> Driver<I> {
         self.pace.tick(now);
         if self
             .stalled_since
-            .is_some_and(|since| now >= since + self.host.config.write_stall)
+            .is_some_and(|since| now >= since + self.host.config.options.mqtt.write_stall.get())
         {
             return Err(End::told(Closed::WriteStall, ReasonCode::UnspecifiedError));
         }
@@ -552,7 +557,7 @@ impl<I: Intakes> Driver<I> {
         };
         let stall = self
             .stalled_since
-            .map(|since| since + self.host.config.write_stall);
+            .map(|since| since + self.host.config.options.mqtt.write_stall.get());
         let others = [
             stall,
             self.progress_deadline(),

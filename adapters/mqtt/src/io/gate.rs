@@ -25,6 +25,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Gate {
     limits: ArcSwap<Limits>,
+    exempts_loopback: bool,
     state: Mutex<State>,
 }
 
@@ -73,20 +74,21 @@ pub(crate) struct Entered {
 }
 
 impl Gate {
-    pub(crate) fn new(limits: Limits) -> Arc<Self> {
+    pub(crate) fn new(limits: Limits, exempts_loopback: bool) -> Arc<Self> {
         Arc::new(Self {
             limits: ArcSwap::from_pointee(limits),
+            exempts_loopback,
             state: Mutex::default(),
         })
     }
 
     /// Other limits, which hold for whoever comes from now on. Who is banned stays so.
     pub(crate) fn bound(&self, limits: Limits) {
-        let rate = limits.new_connections_per_second_per_ip;
+        let rate = limits.new_connections_per_second_per_ip.as_u32();
         let (before, now) = (self.limits.swap(Arc::new(limits)), Instant::now());
         let mut state = self.lock();
         state.arrivals = None;
-        if before.new_connections_per_second_per_ip != rate {
+        if before.new_connections_per_second_per_ip.as_u32() != rate {
             for address in state.addresses.values_mut() {
                 address.arrivals = Bucket::full(rate, now);
             }
@@ -96,7 +98,7 @@ impl Gate {
     /// How long the accept loop leaves further connections in the kernel's backlog. Only those that [`enter`](Self::enter)
     /// let in count, so that one host that is turned away again and again keeps nobody else out.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
-        let rate = self.limits.load().new_connections_per_second;
+        let rate = self.limits.load().new_connections_per_second.as_u32();
         let mut state = self.lock();
         state
             .arrivals
@@ -114,8 +116,12 @@ impl Gate {
             gate: Arc::clone(self),
             ip,
         };
-        let all = || Bucket::full(self.limits.load().new_connections_per_second, now);
-        let rate = self.limits.load().new_connections_per_second_per_ip;
+        let all = || Bucket::full(self.limits.load().new_connections_per_second.as_u32(), now);
+        let rate = self
+            .limits
+            .load()
+            .new_connections_per_second_per_ip
+            .as_u32();
         let mut state = self.lock();
         let state = &mut *state;
         let Some(ip) = self.counted(ip) else {
@@ -140,7 +146,7 @@ impl Gate {
         if !address.arrivals.take(now) {
             return Err(TurnedAway::Rate);
         }
-        if address.connections >= self.limits.load().max_connections_per_ip {
+        if address.connections >= self.limits.load().max_connections_per_ip.get() {
             return Err(TurnedAway::PerAddress);
         }
         address.connections += 1;
@@ -161,12 +167,12 @@ impl Gate {
 
     pub(crate) fn login_failed(&self, ip: IpAddr, user: Option<&str>, now: Instant) {
         let Some(ip) = self.counted(ip) else { return };
-        let ban = self.limits.load().login_ban;
+        let ban = self.limits.load().login_ban.get();
         let mut state = self.lock();
         if let Some(address) = state.addresses.get_mut(&ip) {
             address
                 .strikes
-                .strike(self.limits.load().login_failures_per_ip, ban, now);
+                .strike(self.limits.load().login_failures_per_ip.as_u32(), ban, now);
         }
         if let Some(user) = user {
             if state.users.len() >= MAX_PAIRS {
@@ -174,7 +180,11 @@ impl Gate {
             }
             if state.users.len() < MAX_PAIRS {
                 let strikes = state.users.entry((ip, user.into())).or_default();
-                strikes.strike(self.limits.load().login_failures_per_user, ban, now);
+                strikes.strike(
+                    self.limits.load().login_failures_per_user.as_u32(),
+                    ban,
+                    now,
+                );
             }
         }
     }
@@ -187,9 +197,10 @@ impl Gate {
             state.banned_keys.retain(|_, until| *until > now);
         }
         if state.banned_keys.len() < MAX_PAIRS {
-            state
-                .banned_keys
-                .insert((ip, key.into()), now + self.limits.load().takeover_ban);
+            state.banned_keys.insert(
+                (ip, key.into()),
+                now + self.limits.load().takeover_ban.get(),
+            );
         }
     }
 
@@ -205,7 +216,7 @@ impl Gate {
     fn counted(&self, ip: IpAddr) -> Option<IpAddr> {
         let ip = ip.to_canonical();
         if ip.is_loopback() {
-            return (!self.limits.load().per_ip_exempt_loopback).then_some(ip);
+            return (!self.exempts_loopback).then_some(ip);
         }
         Some(match ip {
             IpAddr::V4(_) => ip,
@@ -332,6 +343,8 @@ impl Bucket {
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::Count;
+
     use super::*;
 
     const FAR: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
@@ -339,12 +352,12 @@ mod tests {
     fn gate(change: impl FnOnce(&mut Limits)) -> Arc<Gate> {
         let mut limits = Limits::default();
         change(&mut limits);
-        Gate::new(limits)
+        Gate::new(limits, false)
     }
 
     #[tokio::test(start_paused = true)]
     async fn mqtt_8_1_connections_per_address_are_bounded_and_given_back() {
-        let gate = gate(|l| l.max_connections_per_ip = 2);
+        let gate = gate(|limits| limits.max_connections_per_ip = Count::new(2));
         let now = Instant::now();
         let first = gate.enter(FAR, now).unwrap();
         let _second = gate.enter(FAR, now).unwrap();
@@ -355,7 +368,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn mqtt_8_1_arrivals_of_one_address_are_paced() {
-        let gate = gate(|l| l.new_connections_per_second_per_ip = 20);
+        let gate = gate(|limits| limits.new_connections_per_second_per_ip = Count::new(20));
         let now = Instant::now();
         let passed = (0..100).filter(|_| gate.enter(FAR, now).is_ok()).count();
         assert_eq!(passed, 40, "a burst of two seconds");
@@ -370,7 +383,7 @@ mod tests {
     /// What is turned away for its address costs the others nothing; what is let in counts for all.
     #[tokio::test(start_paused = true)]
     async fn mqtt_8_1_one_address_cannot_use_up_the_common_rate() {
-        let gate = gate(|l| l.new_connections_per_second = 100);
+        let gate = gate(|limits| limits.new_connections_per_second = Count::new(100));
         let now = Instant::now();
         for _ in 0..10_000 {
             assert_eq!(gate.pause(now), None);
@@ -421,10 +434,10 @@ mod tests {
     async fn loopback_is_exempt_only_when_the_configuration_says_so() {
         let local = IpAddr::from([127, 0, 0, 1]);
         let now = Instant::now();
-        let strict = gate(|l| l.max_connections_per_ip = 1);
+        let strict = gate(|limits| limits.max_connections_per_ip = Count::new(1));
         let _one = strict.enter(local, now).unwrap();
         assert!(strict.enter(local, now).is_err());
-        let exempt = gate(|l| (l.max_connections_per_ip, l.per_ip_exempt_loopback) = (1, true));
+        let exempt = Gate::new(Limits::clone(&strict.limits.load()), true);
         let held: Vec<_> = (0..100)
             .map(|_| exempt.enter(local, now).unwrap())
             .collect();

@@ -9,8 +9,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use weida_bridge::metrics::MetricsScope;
 use weida_bridge::newcomers::Newcomers;
-use weida_bridge::{Fabric, Principal, SessionKey, SessionRef};
+use weida_bridge::{ComponentContext, Principal, SessionKey, SessionRef};
 
 use super::gate::Gate;
 use super::intake::{Intake, Intakes};
@@ -19,22 +20,28 @@ use crate::acl::{Access, AnswerSpace, NoAccess};
 use crate::auth::{Accepted, Caller, Passwords};
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
-    Grant, KeepAliveZero, LabelPolicy, Limits, ListenerConfig, QueueFull, QueueLimits,
-    SessionExpiry, Who,
+    ClientIdScope, DurableSessions, Grant, KeepAliveZero, Limits, Listener, QueueFull, QueueLimits,
+    SessionExpiry, TransientDedup,
 };
 use crate::metrics::ListenerMetrics;
 use crate::router::Router;
 use crate::session::{Attachment, Executor, Home, Link, NEVER, Sessions, TableKey};
 use crate::state::{Terms, ZeroKeepAlive};
 
+/// The most publishes that wait for their routes after their clients have disconnected.
+const MAX_FINISHING: usize = 65_536;
+
 /// One listener under one configuration; everything in it is shared or immutable.
 pub(crate) struct Host<I> {
-    pub(crate) config: ListenerConfig,
+    pub(crate) config: Listener,
     pub(crate) limits: Limits,
     pub(crate) terms: Terms,
+    pub(crate) queue: QueueLimits,
     pub(crate) name: Arc<str>,
     pub(crate) group: Arc<str>,
     pub(crate) metrics: Arc<ListenerMetrics>,
+    /// Keeps the listener's series in the registry.
+    pub(crate) scope: Arc<MetricsScope>,
     pub(crate) router: Arc<Router>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) gate: Arc<Gate>,
@@ -49,8 +56,7 @@ pub(crate) struct Host<I> {
     /// Whether anything could ever reach a subscriber here.
     pub(crate) receives: bool,
     pub(crate) finisher: Arc<Finisher>,
-    /// Hears who is told no.
-    pub(crate) fabric: Arc<dyn Fabric>,
+    pub(crate) cx: ComponentContext,
     pub(crate) intakes: Arc<I>,
     /// Where its successor stands.
     pub(crate) site: Weak<Site<I>>,
@@ -74,10 +80,10 @@ impl<I> Host<I> {
     /// When no grant speaks of it any more.
     pub(crate) fn access_of(&self, attached: &Attachment) -> Result<Access, NoAccess> {
         let key = attached.session().key();
-        let tenant = self.config.tenant.as_deref();
+        let tenant = self.config.tenant();
         let login = attached.login();
         let access = Access::decide(&self.grants, &self.name, tenant, login, &key.foreign_id)?;
-        let answers = self.config.response_information;
+        let answers = self.config.options.mqtt.response_information;
         Ok(access.with_answers(answers.then(|| AnswerSpace::of(key))))
     }
 
@@ -86,7 +92,7 @@ impl<I> Host<I> {
         let metrics = &self.metrics;
         let here = metrics.sessions.get() + metrics.sessions_away.get();
         let here = usize::try_from(here).unwrap_or(usize::MAX);
-        here >= self.config.max_sessions || self.sessions.len() >= self.limits.max_sessions
+        here >= self.config.max_sessions() || self.sessions.len() >= self.limits.max_sessions.get()
     }
 
     /// Seconds that a CONNECT wants its session to go on without it. 3.1.1 cannot say, so the listener does. [mqtt 4.2]
@@ -94,24 +100,32 @@ impl<I> Host<I> {
         match connect.version {
             Version::V5 => connect.properties.session_expiry_secs.unwrap_or_default(),
             Version::V311 if connect.clean_start => 0,
-            Version::V311 => {
-                let all = self.config.session_expiry_max;
-                seconds(self.config.v3_session_expiry.unwrap_or(all))
-            }
+            Version::V311 => seconds(
+                self.config
+                    .options
+                    .mqtt
+                    .v3_session_expiry
+                    .or(self.config.options.session_expiry_max),
+            ),
         }
     }
 
     /// The expiry in force for a client that asked for `asked` seconds.
     pub(crate) fn session_expiry(&self, asked: u32, principal: &Principal) -> u32 {
-        if principal.is_anonymous() && !self.config.anonymous_sessions {
+        if principal.is_anonymous() && !self.config.options.anonymous_sessions {
             return 0;
         }
-        asked.min(seconds(self.config.session_expiry_max))
+        asked.min(seconds(self.config.options.session_expiry_max))
+    }
+
+    /// Returns whether sessions are written to the store.
+    pub(super) fn keeps_sessions(&self) -> bool {
+        self.durable && self.config.options.mqtt.durable_sessions != DurableSessions::Process
     }
 
     /// Whether repeats are known whose sessions ended with their connections. It takes a store: this process may be what ended.
     pub(crate) fn remembers_repeats(&self) -> bool {
-        self.durable && self.config.qos2_transient_dedup
+        self.durable && self.config.options.mqtt.qos2_transient_dedup == TransientDedup::Durable
     }
 
     /// What a session of `principal` that begins here takes from here.
@@ -120,16 +134,18 @@ impl<I> Host<I> {
             queue: self.queue_for(principal),
             metrics: Arc::clone(&self.metrics),
             router: Arc::downgrade(&self.router),
-            durable: self.config.durable_sessions && self.durable,
+            durable: self.keeps_sessions(),
             remembers_repeats: self.remembers_repeats(),
         }
     }
 
     /// The queue of a session of `principal`: only listed ones may hold publishers up. [mqtt 8.2]
     fn queue_for(&self, principal: &Principal) -> QueueLimits {
-        let mut queue = self.config.queue;
-        let listed = |who: &Who| who.matches(principal.as_str());
-        if queue.full == QueueFull::Block && !self.config.queue_block_for.iter().any(listed) {
+        let mut queue = self.queue;
+        let mut may_block = self.config.options.mqtt.queue_block_for.iter();
+        if queue.full == QueueFull::Block
+            && !may_block.any(|pattern| pattern.matches(principal.as_str()))
+        {
             queue.full = QueueFull::DropNewest;
         }
         queue
@@ -139,9 +155,9 @@ impl<I> Host<I> {
 impl<I: Intakes> Host<I> {
     /// What makes two sessions of this listener's group the same. [mqtt 4.1]
     pub(crate) fn table_key(&self, principal: &Principal, client_id: &Arc<str>) -> TableKey {
-        let principal = match self.config.label_policy {
-            LabelPolicy::OnePrincipal => None,
-            LabelPolicy::Any => Some(principal.clone()),
+        let principal = match self.config.options.client_id_scope {
+            ClientIdScope::Global => None,
+            ClientIdScope::Principal => Some(principal.clone()),
         };
         TableKey::new(Arc::clone(&self.group), principal, Arc::clone(client_id))
     }
@@ -154,7 +170,7 @@ impl<I: Intakes> Host<I> {
         client_id: &Arc<str>,
         from: Option<Caller>,
     ) -> Link {
-        let answers = self.config.response_information.then(|| {
+        let answers = self.config.options.mqtt.response_information.then(|| {
             let principal = login.principal.clone();
             AnswerSpace::of(&SessionKey::new(
                 Arc::clone(&self.group),
@@ -180,8 +196,8 @@ impl<I: Intakes> Host<I> {
 }
 
 /// As the protocol spells it.
-fn seconds(expiry: SessionExpiry) -> u32 {
-    match expiry {
+fn seconds(expiry: Option<SessionExpiry>) -> u32 {
+    match expiry.unwrap_or(SessionExpiry::ZERO) {
         SessionExpiry::Never => NEVER,
         SessionExpiry::After(time) => u32::try_from(time.as_secs())
             .unwrap_or(NEVER)
@@ -201,7 +217,7 @@ impl<I> std::fmt::Debug for Host<I> {
 ///
 /// # Limits
 ///
-/// [`Limits::max_finishing`] publishes and [`Limits::max_finishing_bytes`]. Beyond that what no route has taken yet is dropped. For
+/// [`MAX_FINISHING`] publishes and a total size. Beyond that what no route has taken yet is dropped. For
 /// what is in a route the connection's own task stays until the answers came, which holds its place among the listener's
 /// connections.
 #[derive(Debug)]
@@ -214,11 +230,11 @@ pub(crate) struct Finisher {
 }
 
 impl Finisher {
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
             tasks: TaskTracker::new(),
-            publishes: places(limits.max_finishing),
-            kib: places(limits.max_finishing_bytes >> 10),
+            publishes: places(MAX_FINISHING),
+            kib: places(max_bytes >> 10),
             abort: CancellationToken::new(),
         }
     }
@@ -237,32 +253,43 @@ fn places(count: usize) -> Arc<Semaphore> {
 }
 
 /// What a listener announces and enforces, for the connection machine.
-pub(crate) fn terms(config: &ListenerConfig, limits: &Limits) -> Terms {
+pub(crate) fn terms(config: &Listener, limits: &Limits) -> Terms {
     let packet = u32::try_from(config.max_packet_bytes()).unwrap_or(u32::MAX);
     Terms {
-        receive_maximum: NonZeroU16::new(config.receive_maximum).unwrap_or(NonZeroU16::MIN),
+        receive_maximum: NonZeroU16::new(config.options.mqtt.receive_maximum.as_u16())
+            .unwrap_or(NonZeroU16::MIN),
         max_packet_bytes: NonZeroU32::new(packet).unwrap_or(NonZeroU32::MIN),
         max_connect_bytes: 64 << 10,
-        topic_alias_maximum: config.topic_alias_max,
-        max_qos: QoS::from_bits(config.max_qos).unwrap_or_default(),
-        retain_available: config.retain,
+        topic_alias_maximum: config.options.mqtt.topic_alias_max.as_u16(),
+        max_qos: QoS::from_bits(config.options.mqtt.max_qos.as_u8()).unwrap_or_default(),
+        retain_available: config.options.mqtt.retain,
         wildcard_subscriptions: true,
         subscription_ids: true,
         shared_subscriptions: true,
-        keep_alive_max_secs: u16::try_from(config.keep_alive_max.as_secs()).unwrap_or(u16::MAX),
-        keep_alive_zero: match config.keep_alive_zero {
+        keep_alive_max_secs: u16::try_from(config.options.keep_alive_max.get().as_secs())
+            .unwrap_or(u16::MAX),
+        keep_alive_zero: match config.options.mqtt.keep_alive_zero {
             KeepAliveZero::Allow => ZeroKeepAlive::Allow,
             KeepAliveZero::Replace => ZeroKeepAlive::Replace,
         },
-        idle_max: config.idle_max,
-        max_topic_bytes: config.max_topic_bytes,
-        max_topic_levels: config.max_levels,
-        max_user_property_bytes: limits.max_meta_bytes,
-        max_inflight_out: config.max_inflight_out.unwrap_or(64),
-        max_inflight_out_v311: config.max_inflight_out.unwrap_or(20),
-        strict_utf8: config.strict_utf8,
+        idle_max: config.options.mqtt.idle_max.get(),
+        max_topic_bytes: config.options.mqtt.max_topic_bytes.get(),
+        max_topic_levels: config.options.mqtt.max_levels.get(),
+        max_user_property_bytes: limits.max_meta_bytes.get(),
+        max_inflight_out: config
+            .options
+            .mqtt
+            .max_inflight_out
+            .map_or(64, |count| count.as_u16()),
+        max_inflight_out_v311: config
+            .options
+            .mqtt
+            .max_inflight_out
+            .map_or(20, |count| count.as_u16()),
+        strict_utf8: config.options.mqtt.strict_utf8,
         #[cfg(feature = "scram")]
         auth_method: config
+            .common
             .auth
             .contains(&crate::config::AuthMethod::Scram)
             .then_some(crate::auth::scram::METHOD),

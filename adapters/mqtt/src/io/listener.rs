@@ -9,13 +9,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info, info_span, warn};
+use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
 use super::admit::drive;
-use super::door::{Door, Inherited};
+use super::door::Door;
 use super::intake::Intakes;
 use super::site::Site;
-use crate::config::{Bind, ListenerConfig};
-use crate::error::{BindError, RunError};
+use crate::config::{self, Bind};
+use crate::error::RunError;
 
 /// Pause after the system had no file descriptor or memory for a connection, or says what we do not know.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -31,15 +32,11 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    pub(crate) fn new(config: &ListenerConfig) -> Result<Self, BindError> {
-        Self::with(config, None)
-    }
-
-    /// Takes the socket that is there, if one is.
-    pub(crate) fn with(
-        config: &ListenerConfig,
-        socket: Option<Inherited>,
-    ) -> Result<Self, BindError> {
+    /// Binds the listener's address, unless the service manager has passed a socket for it.
+    pub(crate) fn new(
+        config: &config::Listener,
+        socket: Option<InheritedSocket>,
+    ) -> Result<Self, ComponentError> {
         let door = match socket {
             Some(socket) => Door::inherited(socket),
             None => Door::open(&config.bind),
@@ -50,11 +47,11 @@ impl Opened {
                 info!(listener = &*config.name, addr = %at, "listening");
                 Ok(Self { door, at })
             }
-            Err(source) => Err(BindError {
-                listener: config.name.clone(),
-                at: config.bind.clone(),
-                source,
-            }),
+            Err(error) => {
+                let (name, bind) = (&config.name, &config.bind);
+                let message = format!("listener {name:?} cannot bind {bind}: {error}");
+                Err(ComponentError::new(message).with_key(format!("listener.{name}.bind")))
+            }
         }
     }
 }
@@ -108,8 +105,8 @@ impl<I: Intakes> Listener<I> {
             // A reload may have changed it since the last connection. Not held while nobody comes: its routes may be gone by then.
             let (max, pause) = {
                 let host = site.now();
-                let max_sessions = host.config.max_sessions;
-                let max = max_sessions.saturating_add(host.limits.max_handshakes);
+                let max_sessions = host.config.max_sessions();
+                let max = max_sessions.saturating_add(host.limits.max_handshakes.get());
                 (max, host.gate.pause(Instant::now()))
             };
             if let Some(pause) = pause {
@@ -151,7 +148,6 @@ impl<I: Intakes> Listener<I> {
                             source,
                         });
                     }
-                    host.metrics.accept_retries.add(1);
                     debug!(%at, error = %source, "accept failed, retrying");
                     if next == Next::Later {
                         tokio::select! {

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::config::PublishRate;
+use weida_bridge::auth::{OnExceed, PublishRate};
 
 /// Two token buckets that may go into debt; while they are, the client is not read.
 #[derive(Debug)]
@@ -26,7 +25,7 @@ impl Pace {
             paused_until: None,
         };
         if let Some(rate) = rate {
-            pace.messages = f64::from(rate.messages_per_second);
+            pace.messages = messages_per_second(rate);
             pace.bytes = bytes_per_second(rate);
         }
         pace
@@ -38,12 +37,12 @@ impl Pace {
         let grown = now.saturating_duration_since(self.at).as_secs_f64();
         self.at = now;
         let mut wait = 0.0_f64;
-        if rate.messages_per_second > 0 {
-            let per_second = f64::from(rate.messages_per_second);
+        if rate.messages_per_second.is_some() {
+            let per_second = messages_per_second(rate);
             self.messages = (self.messages + grown * per_second).min(per_second) - 1.0;
             wait = wait.max(-self.messages / per_second);
         }
-        if rate.bytes_per_second > 0 {
+        if rate.bytes_per_second.is_some() {
             let per_second = bytes_per_second(rate);
             self.bytes = (self.bytes + grown * per_second).min(per_second);
             self.bytes -= payload_bytes as f64;
@@ -52,7 +51,7 @@ impl Pace {
         if wait > 0.0 {
             self.paused_until = Some(now + Duration::from_secs_f64(wait));
         }
-        wait > 0.0 && rate.hard
+        wait > 0.0 && rate.on_exceed == OnExceed::Disconnect
     }
 
     pub(crate) fn paused_until(&self) -> Option<Instant> {
@@ -67,7 +66,13 @@ impl Pace {
 }
 
 fn bytes_per_second(rate: PublishRate) -> f64 {
-    rate.bytes_per_second as f64
+    rate.bytes_per_second
+        .map_or(0.0, |size| size.as_u64() as f64)
+}
+
+fn messages_per_second(rate: PublishRate) -> f64 {
+    rate.messages_per_second
+        .map_or(0.0, |count| count.as_u32().into())
 }
 
 #[cfg(test)]
@@ -78,9 +83,8 @@ mod tests {
     async fn mqtt_8_1_a_rate_pauses_and_goes_on() {
         let now = Instant::now();
         let rate = PublishRate {
-            messages_per_second: 10,
-            bytes_per_second: 0,
-            hard: false,
+            messages_per_second: Some(weida_bridge::config::Count::new(10)),
+            ..PublishRate::default()
         };
         let mut pace = Pace::new(Some(rate), now);
         for _ in 0..10 {

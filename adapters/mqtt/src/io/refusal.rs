@@ -48,7 +48,7 @@ impl No {
 impl<I> Host<I> {
     /// Tells the operator of somebody who did not get in.
     pub(super) fn tell_no(&self, no: No, connect: Option<&Connect>, from: Option<Caller>) {
-        self.fabric.turned_away(&Told {
+        self.cx.turned_away(&Told {
             foreign_id: connect.map(|it| it.client_id.as_str().to_owned()),
             address: from.map(|it| it.to_string()),
             answer: Some(Code(no.reason).to_string()),
@@ -65,7 +65,7 @@ impl<I> Host<I> {
         name: Option<&str>,
     ) {
         let key = client.session().key();
-        self.fabric.turned_away(&Told {
+        self.cx.turned_away(&Told {
             principal: Some(key.principal.to_string()),
             foreign_id: Some(key.foreign_id.to_string()),
             address: client.shown().address.clone(),

@@ -121,11 +121,6 @@ fn is_over(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
 }
 
 impl<I: Intakes> Host<I> {
-    /// Whether sessions that begin here are kept.
-    pub(crate) fn keeps_sessions(&self) -> bool {
-        self.durable && self.config.durable_sessions
-    }
-
     /// Puts one session back, without what is not granted any more.
     fn restore(
         self: &Arc<Self>,
@@ -151,7 +146,7 @@ impl<I: Intakes> Host<I> {
             return None;
         }
         let client_id: Arc<str> = (*row.client_id).into();
-        let tenant = self.config.tenant.as_deref();
+        let tenant = self.config.tenant();
         let access = Access::decide(&self.grants, &self.name, tenant, &login, &client_id);
         let key = SessionKey::new(
             Arc::clone(&self.group),
@@ -210,7 +205,7 @@ impl<I: Intakes> Host<I> {
     fn restore_retained(&self, messages: impl Iterator<Item = Retained>) -> usize {
         let (mut revoked, mut homeless) = (0, 0);
         for (message, publisher) in messages {
-            let judged = publisher.filter(|_| self.config.check_retain_source);
+            let judged = publisher.filter(|_| self.config.options.mqtt.check_retain_source);
             if judged.is_some_and(|publisher| !self.may_still_retain(&publisher, message.topic())) {
                 self.router.retained().forget(message.topic());
                 revoked += 1;
@@ -236,7 +231,7 @@ impl<I: Intakes> Host<I> {
             also: publisher.also.iter().map(|it| (**it).into()).collect(),
             user: publisher.user.as_deref().map(Into::into),
         };
-        let tenant = self.config.tenant.as_deref();
+        let tenant = self.config.tenant();
         let (listener, client_id) = (&*publisher.listener, &*publisher.client_id);
         Access::decide(&self.grants, listener, tenant, &login, client_id).is_ok_and(|access| {
             (access.may_publish(topic) || access.may_will(topic)) && access.may_retain(topic)

@@ -17,7 +17,7 @@ use crate::session::{Attachment, Executor};
 
 impl<I: Intakes> Executor for Site<I> {
     fn publishes_on_shutdown(&self) -> bool {
-        self.now().config.will_on_shutdown == WillOnShutdown::Publish
+        self.now().config.options.mqtt.will_on_shutdown == WillOnShutdown::Publish
     }
 
     fn metrics(&self) -> &Arc<ListenerMetrics> {
@@ -70,7 +70,7 @@ pub(super) fn publish<I: Intakes>(
     }
     intake.admit(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
-    let retains = will.retain && !host.config.routes_only;
+    let retains = will.retain && !host.config.options.mqtt.routes_only;
     let publisher = Some(owner.publisher());
     let retained = host.router.retained();
     if retains && let Err(NoPlace) = retained.keep_of(&message, publisher, now) {
@@ -79,7 +79,7 @@ pub(super) fn publish<I: Intakes>(
     }
     let offered = intake.offer(&will, None, now);
     let mut reached = usize::from(retains);
-    if !host.config.routes_only {
+    if !host.config.options.mqtt.routes_only {
         let publication = Publication {
             origin: Some(owner.session().number()),
             ..Publication::default()

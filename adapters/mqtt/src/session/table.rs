@@ -15,14 +15,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::debug;
+use weida_bridge::adapter::ClientSession;
 use weida_bridge::{Pressure, Principal};
 
 use super::deadlines::Deadlines;
 use super::key::{Hashed, TableKey};
 use super::will::{DueWill, Estate, NEVER, publication};
-use super::{
-    Attachment, Budget, Ending, Journal, NoClaim, Session, SessionView, Strays, Token, lock,
-};
+use super::{Attachment, Budget, Ending, Journal, NoClaim, Session, Strays, Token, lock, view};
 use crate::router::give_back;
 
 const SHARDS: usize = 16;
@@ -117,14 +116,14 @@ impl Sessions {
         Self {
             shards: Default::default(),
             count: AtomicUsize::new(0),
-            max: limits.max_sessions.into(),
+            max: limits.max_sessions.get().into(),
             principals: Mutex::default(),
             deadlines: Arc::default(),
-            budget: Budget::new(limits.max_held_bytes),
-            strays: Strays::new(limits.max_sessions, Arc::clone(&journal)),
+            budget: Budget::new(limits.max_held_bytes.get()),
+            strays: Strays::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,
-            max_per_principal: limits.max_sessions_per_principal.into(),
-            takeovers_per_minute: limits.takeovers_per_minute.into(),
+            max_per_principal: limits.max_sessions_per_principal.get().into(),
+            takeovers_per_minute: limits.takeovers_per_minute.as_u32().into(),
             handover: Duration::from_secs(5),
         }
     }
@@ -137,12 +136,15 @@ impl Sessions {
 
     /// Other bounds, which hold for what comes from now on.
     pub(crate) fn bound(&self, limits: &crate::config::Limits) {
-        let (max, each) = (limits.max_sessions, limits.max_sessions_per_principal);
+        let (max, each) = (
+            limits.max_sessions.get(),
+            limits.max_sessions_per_principal.get(),
+        );
         self.max.store(max, Ordering::Relaxed);
         self.max_per_principal.store(each, Ordering::Relaxed);
         self.takeovers_per_minute
-            .store(limits.takeovers_per_minute, Ordering::Relaxed);
-        self.budget.bound(limits.max_held_bytes);
+            .store(limits.takeovers_per_minute.as_u32(), Ordering::Relaxed);
+        self.budget.bound(limits.max_held_bytes.get());
     }
 
     /// Lets every connection look for its configuration; with other `grants`, what sessions get is judged anew.
@@ -396,7 +398,7 @@ impl Sessions {
     }
 
     /// What is shown of every session.
-    pub(crate) fn list(&self) -> Vec<SessionView> {
+    pub(crate) fn list(&self) -> Vec<ClientSession> {
         let mut all = Vec::with_capacity(self.len());
         for shard in &self.shards {
             let held: Vec<_> = lock(shard)
@@ -411,21 +413,21 @@ impl Sessions {
                 .collect();
             // Outside the lock: whoever logs in does not wait for a look.
             let each = held.iter();
-            all.extend(each.map(|(session, client)| SessionView::of(session, client.as_deref())));
+            all.extend(each.map(|(session, client)| view::of(session, client.as_deref())));
         }
         all
     }
 
-    /// Ends the connections that are `meant` by ClientID or number, and their sessions when they are to be `purged`. Says how
-    /// many of them there were.
-    pub(crate) fn kill(&self, meant: impl Fn(&str, u64) -> bool, purged: bool) -> usize {
-        let mut killed = 0;
+    /// Disconnects the session with this number, and deletes it if it is to be `purged`. Returns
+    /// whether that changed anything.
+    pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
+        let mut killed = false;
         for shard in &self.shards {
             let _whole = self.journal.whole();
             let mut shard = lock(shard);
             let found = shard
                 .iter()
-                .filter(|(key, it)| meant(&key.client_id, it.session.number()));
+                .filter(|(_, entry)| entry.session.number() == number);
             let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
             let mut ended = Vec::new();
             for key in &keys {
@@ -434,7 +436,7 @@ impl Sessions {
                     Some(Life::Away(_)) if purged => ended.extend(self.take(&mut shard, key)),
                     Some(Life::Away(_)) | None => continue,
                 }
-                killed += 1;
+                killed = true;
             }
             drop(shard);
             for ended in ended {

@@ -1,55 +1,30 @@
-//! What an operator is shown of a session.
+//! A session as the admin API shows it.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::Principal;
+use weida_bridge::adapter::ClientSession;
+use weida_bridge::roster::Load;
 
 use super::{Attachment, Session};
 
-/// One session, now. What its client calls itself is a claim.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionView {
-    /// Its number in this process.
-    pub number: u64,
-    /// Where its client is connected; nothing while it is away.
-    pub listener: Option<Arc<str>>,
-    /// The ClientID.
-    pub client_id: Arc<str>,
-    /// Who its client proved to be.
-    pub principal: Principal,
-    /// Where its client is.
-    pub address: Option<String>,
-    /// How long its client has been there, and how long silent.
-    pub ages: Option<(Duration, Duration)>,
-    /// Messages that its client was sent and has not acknowledged.
-    pub in_flight: usize,
-    /// Filters that it holds.
-    pub filters: usize,
-    /// Messages that wait for it or are on their way to it.
-    pub queued: usize,
-    /// Their bytes.
-    pub queued_bytes: usize,
-}
-
-impl SessionView {
-    pub(super) fn of(session: &Session, client: Option<&Attachment>) -> Self {
-        let key = session.key();
-        let shown = client.map(Attachment::shown);
-        let (queued, queued_bytes) = session.outbound().backlog();
-        Self {
-            number: session.number(),
-            listener: shown.map(|it| Arc::clone(&it.listener)),
-            client_id: Arc::clone(&key.foreign_id),
-            principal: key.principal.clone(),
-            address: shown.and_then(|it| it.address.clone()),
-            ages: client.map(|it| it.activity.ages(Instant::now())),
-            in_flight: client.map_or(0, |it| it.in_flight.load(Ordering::Relaxed)),
+pub(super) fn of(session: &Session, client: Option<&Attachment>) -> ClientSession {
+    let key = session.key();
+    let shown = client.map(Attachment::shown);
+    let (queued, queued_bytes) = session.outbound().backlog();
+    ClientSession {
+        number: session.number(),
+        listener: shown.map(|shown| shown.listener.to_string()),
+        client_id: key.foreign_id.to_string(),
+        principal: key.principal.to_string(),
+        address: shown.and_then(|shown| shown.address.clone()),
+        connected: client.is_some(),
+        ages: client.map(|client| client.activity.ages(Instant::now())),
+        load: Load {
             filters: session.subscriptions().len(),
+            in_flight: client.map_or(0, |client| client.in_flight.load(Ordering::Relaxed)),
             queued,
             queued_bytes,
-        }
+        },
     }
 }

@@ -92,7 +92,7 @@ pub enum Event {
         payload_bytes: usize,
     },
     /// A message that is refused by its form alone; nothing of it is counted as open. 5.0 with an identifier: write
-    /// PUBACK or PUBREC with the violation's code. QoS 0: drop and count. 3.1.1: the listener's `legacy_refusal`.
+    /// PUBACK or PUBREC with the violation's code. QoS 0: drop and count. 3.1.1: the listener's `v3_deny_action`.
     PublishRefused {
         /// Identifier, none at QoS 0.
         packet_id: Option<PacketId>,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use weida_bridge::store::key_hash;
 
 use super::keys::{self, Lane, StoredKey};
-use super::load::{Stored, StoredSession};
+use super::load::StoredSession;
 use super::rows::{FilterRow, SessionRow, seal};
 use super::writer::{For, Writer};
 use crate::codec::TopicFilter;
@@ -20,68 +20,32 @@ use crate::session::{Journal, Keeper, Token};
 /// Stands where a client's principal does. No login is spelled like it.
 const ROLE: &str = "broker:";
 
-/// What an earlier run of the process left of its sessions at existing brokers, for
-/// [`MqttConnector::with_store`](crate::client::MqttConnector::with_store).
+/// The stored sessions with one broker, and the writer for their rows.
 #[derive(Debug)]
-pub struct StoredBrokers {
+pub(crate) struct StoredBroker {
     pub(crate) writer: Arc<Writer>,
-    left: Vec<StoredSession>,
+    pub(crate) sessions: Vec<StoredSession>,
 }
 
-impl Stored {
-    /// Takes out what belongs to existing brokers; the rest is the listeners'.
-    #[must_use]
-    pub fn take_brokers(&mut self) -> StoredBrokers {
-        StoredBrokers {
-            writer: Arc::new(self.writer.beside()),
-            left: std::mem::take(&mut self.left.brokers),
-        }
-    }
+/// Returns the broker's name if the row is one of our own sessions at a broker.
+pub(super) fn broker_of<'a>(row: &'a SessionRow<'_>) -> Option<&'a str> {
+    row.principal.strip_prefix(ROLE)
 }
 
-/// Whether the row is of a session that we have somewhere else.
-pub(super) fn is_broker(row: &SessionRow<'_>) -> bool {
-    row.principal.starts_with(ROLE)
-}
-
-impl StoredBrokers {
-    /// What belongs to one broker, written by itself: it can come and go without the others.
-    #[must_use]
-    pub fn take(&mut self, broker: &str) -> Self {
-        let of =
-            |session: &mut StoredSession| session.row.principal.strip_prefix(ROLE) == Some(broker);
-        Self {
-            writer: Arc::new(self.writer.beside()),
-            left: self.left.extract_if(.., of).collect(),
-        }
-    }
-
-    /// How many sessions belong to brokers that nobody took.
-    #[must_use]
-    pub fn untaken(&self) -> usize {
-        self.left.len()
-    }
-
-    fn sessions<'a>(&'a self, broker: &'a str) -> impl Iterator<Item = &'a StoredSession> {
-        let sessions = self.left.iter();
-        sessions.filter(move |session| session.row.principal.strip_prefix(ROLE) == Some(broker))
-    }
-
-    /// Returns the client IDs of the stored sessions with a broker.
-    pub(crate) fn client_ids<'a>(&'a self, broker: &'a str) -> impl Iterator<Item = &'a str> {
-        self.sessions(broker).map(|session| &*session.row.client_id)
+impl StoredBroker {
+    pub(crate) fn client_ids(&self) -> impl Iterator<Item = &str> {
+        self.sessions.iter().map(|session| &*session.row.client_id)
     }
 
     /// Returns whether a stored session has subscribed to `filter`.
-    pub(crate) fn has_filter(&self, broker: &str, client_id: &str, filter: &TopicFilter) -> bool {
-        self.sessions(broker)
-            .filter(|session| session.row.client_id == client_id)
-            .any(|session| {
-                session
-                    .filters
-                    .iter()
-                    .any(|row| row.filter == filter.as_str())
-            })
+    pub(crate) fn has_filter(&self, client_id: &str, filter: &TopicFilter) -> bool {
+        let sessions = self
+            .sessions
+            .iter()
+            .filter(|session| session.row.client_id == client_id);
+        sessions
+            .flat_map(|session| &session.filters)
+            .any(|row| row.filter == filter.as_str())
     }
 
     /// Where the session with this ClientID is kept, and what it had.
@@ -95,24 +59,12 @@ impl StoredBrokers {
             broker.as_bytes(),
             client_id.as_bytes(),
         ]));
-        let at = self.left.iter().position(|session| session.key == key);
+        let at = self.sessions.iter().position(|session| session.key == key);
         let rows = BrokerRows {
             writer: Arc::clone(&self.writer),
             key,
         };
-        (rows, at.map(|at| self.left.swap_remove(at)))
-    }
-
-    /// A session at that broker that nobody asked for: its ClientID is not ours any more.
-    pub(crate) fn former(&mut self, broker: &str) -> Option<StoredSession> {
-        let of = |session: &StoredSession| session.row.principal.strip_prefix(ROLE) == Some(broker);
-        let at = self.left.iter().position(of);
-        at.map(|at| self.left.swap_remove(at))
-    }
-
-    /// Sessions at brokers that are not configured.
-    pub(crate) fn homeless(&self) -> usize {
-        self.left.len()
+        (rows, at.map(|at| self.sessions.swap_remove(at)))
     }
 }
 

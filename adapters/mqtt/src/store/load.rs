@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use weida_bridge::store::{Batch, KeyRange, Write, key_hash};
 use weida_bridge::{Store, StoreError};
 
-use super::brokers::is_broker;
+use super::brokers::broker_of;
 use super::clock::Clock;
 use super::group::Bodies;
 use super::keys::{self, Lane, StoredKey, Table};
@@ -27,10 +27,9 @@ use crate::session::{Content, Entry, Journal, MessageCopy, Print, StoredCopy, St
 /// Rows of one look at the store. A row may be as large as a message.
 const PAGE: usize = 128;
 
-/// A store with what an earlier run of the process left in it, for
-/// [`MqttAdapter::with_store`](crate::MqttAdapter::with_store).
+/// The MQTT state that was read from a store.
 #[derive(Debug)]
-pub struct Stored {
+pub(crate) struct Stored {
     pub(crate) writer: Arc<Writer>,
     pub(crate) bodies: Bodies,
     pub(crate) left: Loaded,
@@ -115,7 +114,17 @@ impl Stored {
     ///
     /// # Errors
     /// [`StoreError`] when the store cannot be read, or another release wrote a row that this one does not know.
-    pub async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+    pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+        Self::read(store, true).await
+    }
+
+    /// Reads the store while other components write to it. Their rows may look orphaned, so this
+    /// deletes nothing.
+    pub(super) async fn reread(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+        Self::read(store, false).await
+    }
+
+    async fn read(store: Arc<dyn Store>, deletes_orphans: bool) -> Result<Self, StoreError> {
         let mut reader = Reader {
             store: &*store,
             batch: Batch::new(),
@@ -157,10 +166,12 @@ impl Stored {
         }
         let retained = reader.retained(&clock).await?;
         let strays = std::mem::take(&mut reader.strays);
-        reader.tidy().await?;
+        if deletes_orphans {
+            reader.tidy().await?;
+        }
         let (brokers, sessions): (Vec<_>, Vec<_>) = sessions
             .into_values()
-            .partition(|session| is_broker(&session.row));
+            .partition(|session| broker_of(&session.row).is_some());
         info!(
             sessions = sessions.len(),
             brokers = brokers.len(),

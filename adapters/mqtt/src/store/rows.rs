@@ -86,6 +86,10 @@ pub struct FilterRow {
     /// At a broker: no route has the filter any more, and it is about to be unsubscribed.
     #[serde(rename = "r", default, skip_serializing_if = "is_false")]
     pub removed: bool,
+    /// At a broker: a number above that of every filter that was subscribed earlier. Absent for the
+    /// first filters of a session.
+    #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u32>,
 }
 
 impl FilterRow {
@@ -101,6 +105,7 @@ impl FilterRow {
             id: id.map(SubscriptionId::get),
             outlived: Vec::new(),
             removed: false,
+            generation: None,
         }
     }
 

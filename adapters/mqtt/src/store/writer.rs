@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
 
@@ -57,7 +58,7 @@ pub(crate) struct Writer {
     /// Where it says that the process lives.
     seen: Bytes,
     condition: AtomicU8,
-    pub(crate) metrics: Arc<StoreMetrics>,
+    metrics: Option<StoreMetrics>,
 }
 
 #[derive(Debug)]
@@ -96,12 +97,20 @@ impl Writer {
             clock,
             seen: keys::last_seen(),
             condition: AtomicU8::new(0),
-            metrics: Arc::default(),
+            metrics: None,
         }
     }
 
-    /// Another writer on the same store, whose groups wait for none of this one's.
-    pub(super) fn beside(&self) -> Self {
+    /// Returns an independent writer on the same store, for the listeners.
+    pub(super) fn for_listeners(&self, metrics: &MetricsScope) -> Self {
+        Self {
+            metrics: Some(StoreMetrics::new(metrics)),
+            ..Self::new(Arc::clone(&self.store), self.clock)
+        }
+    }
+
+    /// Returns an independent writer on the same store, for one broker.
+    pub(super) fn for_broker(&self) -> Self {
         Self {
             seen: keys::brokers_seen(),
             ..Self::new(Arc::clone(&self.store), self.clock)
@@ -356,8 +365,10 @@ impl Writer {
         let mut state = self.state();
         match &written {
             Ok(()) => {
-                self.metrics.commits.record(closed.elapsed());
-                self.metrics.rows.record(rows as u64);
+                if let Some(metrics) = &self.metrics {
+                    metrics.commits.observe(closed.elapsed().as_secs_f64());
+                    metrics.rows.observe(rows as f64);
+                }
                 state.pending.written(&changes, &mut woken);
                 state.written_at = Instant::now();
                 drop(state);

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use tokio::time::{advance, pause, resume};
+use weida_bridge::config::{Count, Parsed};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::{Config, QueueFull, SessionExpiry, Who};
+use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
 
 use crate::common::client::message;
 use crate::common::{Client, Disk, Options, World, config};
@@ -14,10 +15,11 @@ use crate::common::{Client, Disk, Options, World, config};
 fn blocking() -> Config {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    (listener.queue.full, listener.queue.messages) = (QueueFull::Block, 1);
-    listener.queue_block_for = vec![Who::new("anonymous")];
-    listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(3600));
-    listener.anonymous_sessions = true;
+    listener.options.mqtt.queue_full = QueueFull::Block;
+    listener.options.mqtt.queue_messages = Count::new(1);
+    listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
+    listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
+    listener.options.anonymous_sessions = true;
     config
 }
 

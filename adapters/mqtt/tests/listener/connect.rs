@@ -1,9 +1,8 @@
 //! How a CONNECT is answered: every row of the reason-code table that this version has.
 //! [mqtt 3.1] [mqtt 3.4]
 
-use std::time::Duration;
-
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Cause, Op};
 
@@ -15,8 +14,8 @@ use crate::common::{Client, Options, World, config, eventually, with_slow_passwo
 #[tokio::test]
 async fn mqtt_3_1_silent_connections_keep_nobody_out() {
     let mut config = config();
-    config.limits.max_handshakes = 4;
-    config.listeners[0].handshake_timeout = Duration::from_secs(60);
+    config.limits.max_handshakes = Count::new(4);
+    config.listeners[0].common.handshake_timeout = Some(Time::new(60_000));
     let world = World::start(config, MemoryFabric::new()).await;
     let mut silent = Vec::new();
     for _ in 0..5 {
@@ -110,8 +109,8 @@ async fn server_keep_alive_is_told() {
 #[tokio::test]
 async fn mqtt_18_17_a_will_that_cannot_be_kept_is_refused() {
     let mut config = config();
-    config.listeners[0].max_qos = 1;
-    config.listeners[0].retain = false;
+    config.listeners[0].options.mqtt.max_qos = Count::new(1);
+    config.listeners[0].options.mqtt.retain = false;
     let world = World::start(config, MemoryFabric::new()).await;
     let _valid = Client::connect(world.addr, Options::v5("a").will("w", "", None)).await;
     let retained = |mut options: Options| {
@@ -156,7 +155,7 @@ async fn enhanced_authentication_is_refused() {
 #[tokio::test]
 async fn sessions_are_bounded() {
     let mut config = config();
-    config.listeners[0].max_sessions = 2;
+    config.listeners[0].common.max_sessions = Some(Count::new(2));
     let world = World::start(config, MemoryFabric::new()).await;
     let mut a = world.client("a").await;
     let _b = world.client("b").await;
@@ -177,16 +176,16 @@ async fn sessions_are_bounded() {
 #[tokio::test]
 async fn connections_of_one_address_are_bounded() {
     let mut config = config();
-    config.limits.per_ip_exempt_loopback = false;
-    config.limits.max_connections_per_ip = 2;
-    config.limits.new_connections_per_second_per_ip = 1000;
+    config.fixed.exempt_loopback = false;
+    config.limits.max_connections_per_ip = Count::new(2);
+    config.limits.new_connections_per_second_per_ip = Count::new(1000);
     let world = World::start(config, MemoryFabric::new()).await;
     let (_a, _b) = (world.client("a").await, world.client("b").await);
     let refused = Client::try_connect(world.addr, Options::v5("c")).await;
     assert_eq!(refused.refusal(), Some(ReasonCode::QuotaExceeded));
     let mut config = crate::common::config();
-    config.limits.per_ip_exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = 1;
+    config.fixed.exempt_loopback = false;
+    config.limits.new_connections_per_second_per_ip = Count::new(1);
     let world = World::start(config, MemoryFabric::new()).await;
     let (_a, _b) = (world.client("a").await, world.client("b").await);
     let refused = Client::try_connect(world.addr, Options::v5("c")).await;
@@ -224,8 +223,8 @@ async fn packets_behind_connect_are_served_after_it() {
 #[tokio::test]
 async fn the_proxy_header_names_the_client() {
     let mut config = config();
-    config.listeners[0].proxy_from = vec!["127.0.0.1".parse().unwrap()];
-    config.limits.max_connections_per_ip = 1;
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
+    config.limits.max_connections_per_ip = Count::new(1);
     let world = World::start(config, MemoryFabric::new()).await;
     let header = |last: u8| {
         format!("0d0a0d0a000d0a515549540a 21 11 000c c00002{last:02x} 7f000001 c350 075b")
@@ -280,8 +279,8 @@ fn mqtt_3_3_labels_of_a_client_are_logged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mqtt_3_4_a_full_login_queue_is_0x89() {
     let (mut config, _passwords) = with_slow_password("ann");
-    config.limits.auth_queue = 1;
-    config.limits.max_connections_per_ip = 1000;
+    config.fixed.login_queue = 1;
+    config.limits.max_connections_per_ip = Count::new(1000);
     let world = World::start(config, MemoryFabric::new()).await;
     let logins = (0..100).map(|number| {
         let options = Options::v5(&format!("c{number}")).login("ann", "ann");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
 use weida_bridge::{AckAction, AckOn, Fabric, MemoryFabric, Outcome, SourceHandle};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
@@ -23,16 +24,18 @@ struct Route {
 }
 
 impl Route {
-    async fn start(queue_messages: usize) -> Self {
-        let limit = |config: &mut Config| config.listeners[0].queue.messages = queue_messages;
+    async fn start(queue_messages: u64) -> Self {
+        let limit = |config: &mut Config| {
+            config.listeners[0].options.mqtt.queue_messages = Count::new(queue_messages)
+        };
         Self::with(settings(), limit).await
     }
 
     async fn with(settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
         let mut config = config();
         let listener = &mut config.listeners[0];
-        listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(3600));
-        listener.anonymous_sessions = true;
+        listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
+        listener.options.anonymous_sessions = true;
         config.egress = vec![egress("out", AckOn::Receipt)];
         edit(&mut config);
         let fabric = MemoryFabric::new();
@@ -245,7 +248,8 @@ async fn session_that_wakes_with_a_full_queue_misses_nothing_more() {
 
 #[tokio::test]
 async fn burst_to_a_qos_0_subscriber_loses_nothing() {
-    let small = |config: &mut Config| config.listeners[0].queue.write_buffer_bytes = 4096;
+    let small =
+        |config: &mut Config| config.listeners[0].options.mqtt.write_buffer = Size::new(4096);
     let mut route = Route::with(settings(), small).await;
     let mut reader = route
         .subscriber(Options::v5("r"), "cmd", QoS::AtMostOnce)
@@ -415,8 +419,8 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
             ..settings()
         };
         let limit = |config: &mut Config| {
-            let queue = &mut config.listeners[0].queue;
-            (queue.messages, queue.full) = (messages, full);
+            let queue = &mut config.listeners[0].options.mqtt;
+            (queue.queue_messages, queue.queue_full) = (Count::new(messages), full);
         };
         let mut route = Route::with(small, limit).await;
         let mut mute = route.clean("mute", "$share/g/jobs").await;

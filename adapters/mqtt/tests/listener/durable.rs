@@ -6,7 +6,7 @@ use tokio::time::{advance, pause, resume};
 use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{AckOn, MemoryFabric, Outcome, Store};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::{Config, ListenerConfig, SessionExpiry, WillOnShutdown};
+use weida_mqtt::config::{Config, SessionExpiry, WillOnShutdown};
 use weida_mqtt::store::keys::Table;
 use weida_mqtt::store::rows::{SessionRow, open, seal};
 
@@ -19,8 +19,9 @@ const QOS1: QoS = QoS::AtLeastOnce;
 fn kept() -> Config {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(HOUR.into()));
-    listener.anonymous_sessions = true;
+    listener.options.session_expiry_max =
+        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
+    listener.options.anonymous_sessions = true;
     config
 }
 
@@ -173,10 +174,8 @@ async fn mqtt_18_25_mqtt_18_28_a_shared_backlog_survives() {
 async fn mqtt_18_37_a_stored_session_works_on_each_listener_of_its_group() {
     let disk = Disk::new();
     let mut config = kept();
-    let mut second = ListenerConfig::new("other", "127.0.0.1:0".parse().unwrap());
-    second.auth.clone_from(&config.listeners[0].auth);
-    second.session_expiry_max = config.listeners[0].session_expiry_max;
-    second.anonymous_sessions = true;
+    let mut second = config.listeners[0].clone();
+    second.name = "other".into();
     config.listeners.push(second);
     let world = World::on(config.clone(), &disk).await;
     let mut reader = Client::connect(world.addrs[1], stays("r")).await;
@@ -276,7 +275,7 @@ async fn mqtt_7_a_will_survives_the_gateway() {
 async fn mqtt_7_a_stop_may_publish_wills() {
     let disk = Disk::new();
     let mut config = kept();
-    config.listeners[0].will_on_shutdown = WillOnShutdown::Publish;
+    config.listeners[0].options.mqtt.will_on_shutdown = WillOnShutdown::Publish;
     let world = World::on(config.clone(), &disk).await;
     let mut reader = Client::connect(world.addr, stays("reader")).await;
     reader.subscribe("will", QOS1).await;
@@ -322,7 +321,7 @@ async fn mqtt_4_2_what_ended_leaves_nothing() {
 async fn mqtt_12_1_a_small_cache_changes_no_order() {
     const MESSAGES: u16 = 200;
     let mut config = kept();
-    config.listeners[0].queue.cache = 1;
+    config.fixed.queue_cache = 1;
     let world = World::on(config, &Disk::new()).await;
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("x", QOS1).await;

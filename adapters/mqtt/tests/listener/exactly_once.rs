@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
+use weida_mqtt::config::TransientDedup;
 
 use crate::common::client::message;
 use crate::common::{Client, Disk, Options, World, allow, config, eventually, push};
@@ -218,7 +219,10 @@ async fn mqtt_4_2_a_repeat_is_known_beyond_its_session() {
     for (remembered, killed) in [(false, false), (true, false), (true, true)] {
         let disk = Disk::new();
         let mut config = config();
-        config.listeners[0].qos2_transient_dedup = remembered;
+        config.listeners[0].options.mqtt.qos2_transient_dedup = match remembered {
+            true => TransientDedup::Durable,
+            false => TransientDedup::Memory,
+        };
         let mut world = World::on(config.clone(), &disk).await;
         let publish = |number, payload, dup| {
             let mut publish = message("x", payload, QoS::ExactlyOnce);

@@ -6,6 +6,7 @@ use crate::common::client::{message, user_properties};
 use crate::common::{Client, Options, World, config, eventually};
 use bytes::Bytes;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Packet, PublishProperties, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     SubscriptionId, TopicFilter, Utf8Bytes,
@@ -352,7 +353,7 @@ async fn mqtt_18_11_nothing_below_dollar_for_leading_wildcards() {
 #[tokio::test]
 async fn mqtt_5_2_sys_topics_say_how_the_listener_is() {
     let mut config = config();
-    config.listeners[0].sys_topics = true;
+    config.listeners[0].options.mqtt.sys_topics = true;
     config.grants = vec![crate::common::allow("anonymous", &["#"], &["#", "$SYS/#"])];
     let world = World::start(config, MemoryFabric::new()).await;
     let mut a = world.client("a").await;
@@ -489,7 +490,7 @@ async fn order_is_kept_per_client_topic_and_qos() {
 #[tokio::test]
 async fn mqtt_8_1_filters_beyond_the_session_bound_are_refused_one_by_one() {
     let mut config = config();
-    config.limits.max_filters_per_session = 3;
+    config.limits.max_filters_per_session = Count::new(3);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut a = world.client("a").await;
     let packet_id = a.id();

@@ -114,8 +114,8 @@ async fn mqtt_5_6_a_new_connection_knows_no_alias() {
 async fn mqtt_4_6_ordered_means_one_at_a_time() {
     let mut config = config();
     config.grants[0].ordered = true;
-    config.listeners[0].anonymous_sessions = true;
-    config.listeners[0].session_expiry_max = SessionExpiry::Never;
+    config.listeners[0].options.anonymous_sessions = true;
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     let world = World::start(config, MemoryFabric::new()).await;
     let options = || Options::v5("r").not_clean().expiry(60);
     let mut reader = Client::connect(world.addr, options()).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::{Size, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::Closed;
 
@@ -13,7 +14,7 @@ use crate::common::{Client, World, config, eventually};
 #[tokio::test]
 async fn a_slow_loris_connect_is_cut_at_the_deadline() {
     let mut config = config();
-    config.listeners[0].handshake_timeout = Duration::from_millis(400);
+    config.listeners[0].common.handshake_timeout = Some(Time::new(400));
     let world = World::start(config, MemoryFabric::new()).await;
     let _valid = world.client("ok").await;
     let started = Instant::now();
@@ -66,7 +67,7 @@ async fn mqtt_18_44_a_huge_connect_is_refused_unread() {
 #[tokio::test]
 async fn pings_that_nobody_reads_stop_their_sender() {
     let mut config = config();
-    config.listeners[0].write_stall = Duration::from_millis(600);
+    config.listeners[0].options.mqtt.write_stall = Time::new(600);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut flood = world.client("flood").await;
     let pings = [0xc0, 0].repeat(32 << 10);
@@ -111,7 +112,7 @@ fn resident_kib() -> usize {
 #[tokio::test]
 async fn gateway_10_half_read_packets_share_one_bound() {
     let mut config = config();
-    config.limits.max_held_bytes = 600 << 10;
+    config.limits.max_held_bytes = Size::new(600 << 10);
     let world = World::start(config, MemoryFabric::new()).await;
     let (mut first, mut second) = (world.client("first").await, world.client("second").await);
     let mut small = world.client("small").await;

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use weida_bridge::MemoryFabric;
+use weida_bridge::auth::{OnExceed, PublishRate};
+use weida_bridge::config::{Count, Size};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Glob, Qos0Refusal};
 use weida_mqtt::metrics::{Cause, Op};
@@ -71,7 +73,7 @@ async fn an_ungranted_publish_is_refused_per_message() {
             .get(),
         2
     );
-    config.listeners[0].qos0_refusal = Qos0Refusal::Disconnect;
+    config.listeners[0].options.mqtt.qos0_refusal = Qos0Refusal::Disconnect;
     let world = World::start(config, MemoryFabric::new()).await;
     let mut a = world.client("a").await;
     a.publish("secret", b"", QoS::AtMostOnce).await;
@@ -153,8 +155,8 @@ async fn mqtt_9_4_a_client_id_is_bound_to_its_login() {
 #[tokio::test]
 async fn mqtt_8_1_a_login_storm_is_banned() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
-    config.limits.per_ip_exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = 1000;
+    config.fixed.exempt_loopback = false;
+    config.limits.new_connections_per_second_per_ip = Count::new(1000);
     let world = World::start(config, MemoryFabric::new()).await;
     for _ in 0..5 {
         let refused = Client::try_connect(world.addr, Options::v5("x").login("ann", "no")).await;
@@ -169,7 +171,7 @@ async fn mqtt_8_1_a_login_storm_is_banned() {
 #[tokio::test]
 async fn anonymous_is_never_a_fallback() {
     let (mut config, _passwords) = with_passwords(&["ann"]);
-    config.listeners[0].auth = vec![AuthMethod::Password, AuthMethod::Anonymous];
+    config.listeners[0].common.auth = vec![AuthMethod::Password, AuthMethod::Anonymous];
     config.grants.push(allow("anonymous", &[], &["#"]));
     let world = World::start(config, MemoryFabric::new()).await;
     let mut nobody = world.client("n").await;
@@ -184,12 +186,10 @@ async fn anonymous_is_never_a_fallback() {
 /// A grant's publish rate stops reading the socket; nothing is lost. [mqtt 8.1]
 #[tokio::test]
 async fn a_granted_rate_slows_and_loses_nothing() {
-    use weida_mqtt::config::PublishRate;
     let mut config = config();
     config.grants[0].rate = Some(PublishRate {
-        messages_per_second: 50,
-        bytes_per_second: 0,
-        hard: false,
+        messages_per_second: Some(Count::new(50)),
+        ..PublishRate::default()
     });
     let world = World::start(config, MemoryFabric::new()).await;
     let mut a = world.client("a").await;
@@ -211,22 +211,30 @@ async fn a_granted_rate_slows_and_loses_nothing() {
 #[tokio::test]
 async fn mqtt_16_the_check_of_a_login_is_timed() {
     let (config, _file) = with_passwords(&["ann"]);
-    let world = World::start(config, MemoryFabric::new()).await;
+    let cx = MemoryFabric::new().context();
+    let world = World::serve(&config, &cx, None).await;
     Client::connect(world.addr, Options::v5("a").login("ann", "ann")).await;
     Client::try_connect(world.addr, Options::v5("a").login("ann", "no")).await;
-    assert_eq!(world.metrics.logins.count(), 2);
-    assert!(!world.metrics.logins.sum().is_zero());
+    let mut text = String::new();
+    cx.metrics.encode(&mut text).unwrap();
+    assert!(
+        text.contains("mqtt_auth_seconds_count{listener=\"mqtt\"} 2\n"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("mqtt_auth_seconds_sum{listener=\"mqtt\"} 0.0\n"),
+        "{text}"
+    );
 }
 
 /// A hard rate ends the connection with its code; the burst of a second is free. [mqtt 8.1]
 #[tokio::test]
 async fn mqtt_8_1_a_hard_rate_is_answered_0x96() {
-    use weida_mqtt::config::PublishRate;
     let mut config = config();
     config.grants[0].rate = Some(PublishRate {
-        messages_per_second: 0,
-        bytes_per_second: 100,
-        hard: true,
+        messages_per_second: None,
+        bytes_per_second: Some(Size::new(100)),
+        on_exceed: OnExceed::Disconnect,
     });
     let world = World::start(config, MemoryFabric::new()).await;
     for options in [Options::v5("a"), Options::v4("b")] {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::{Count, Parsed, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::Closed;
 
@@ -93,7 +94,7 @@ async fn a_slow_reader_costs_only_itself() {
 #[tokio::test]
 async fn mqtt_18_21_a_client_that_never_acknowledges_is_bounded() {
     let mut config = config();
-    config.listeners[0].queue.messages = 100;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(100);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut lazy = world.client("lazy").await;
     lazy.subscribe("x", QoS::AtLeastOnce).await;
@@ -119,8 +120,8 @@ async fn mqtt_18_21_a_client_that_never_acknowledges_is_bounded() {
 #[tokio::test]
 async fn mqtt_18_31_end_session_tells_the_client() {
     let mut config = config();
-    config.listeners[0].queue.messages = 10;
-    config.listeners[0].queue.full = weida_mqtt::config::QueueFull::EndSession;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(10);
+    config.listeners[0].options.mqtt.queue_full = weida_mqtt::config::QueueFull::EndSession;
     let world = World::start(config, MemoryFabric::new()).await;
     let mut lazy = world.client("lazy").await;
     lazy.subscribe("x", QoS::AtLeastOnce).await;
@@ -137,9 +138,9 @@ async fn mqtt_18_31_end_session_tells_the_client() {
 async fn mqtt_8_2_block_holds_the_publisher_up() {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    listener.queue.messages = 2;
-    listener.queue.full = weida_mqtt::config::QueueFull::Block;
-    listener.queue_block_for = vec![weida_mqtt::config::Who::new("anonymous")];
+    listener.options.mqtt.queue_messages = Count::new(2);
+    listener.options.mqtt.queue_full = weida_mqtt::config::QueueFull::Block;
+    listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
     let world = World::start(config, MemoryFabric::new()).await;
     let mut slow = Client::connect(world.addr, Options::v5("slow").receive_maximum(1)).await;
     slow.subscribe("x", QoS::AtLeastOnce).await;
@@ -180,8 +181,8 @@ async fn mqtt_18_32_the_control_lane_is_never_dropped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_connects_costs_nobody_else() {
     let mut config = config();
-    config.limits.per_ip_exempt_loopback = false;
-    config.listeners[0].handshake_timeout = Duration::from_millis(500);
+    config.fixed.exempt_loopback = false;
+    config.listeners[0].common.handshake_timeout = Some(Time::new(500));
     let world = World::start(config, MemoryFabric::new()).await;
     let mut probe = probe(&world).await;
     let disturb = Arc::new(AtomicBool::new(true));

@@ -1,8 +1,9 @@
 //! What a 3.1.1 client, which hears no announcement and no code, meets. [mqtt 3.4] [gateway 2.5]
 
+use weida_bridge::config::{Count, Time};
 use weida_bridge::{MemoryFabric, Outcome, Refusal};
 use weida_mqtt::codec::{QoS, ReasonCode};
-use weida_mqtt::config::LegacyRefusal;
+use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{Cause, Closed, Op};
 
 use crate::common::client::message;
@@ -12,8 +13,8 @@ use crate::common::{Client, Options, World, allow, config, eventually, push};
 #[tokio::test]
 async fn qos_2_and_retain_are_refused_honestly() {
     let mut config = config();
-    config.listeners[0].max_qos = 1;
-    config.listeners[0].retain = false;
+    config.listeners[0].options.mqtt.max_qos = Count::new(1);
+    config.listeners[0].options.mqtt.retain = false;
     let world = World::start(config, MemoryFabric::new()).await;
     let mut retained = message("x", b"", QoS::AtMostOnce);
     retained.retain = true;
@@ -47,7 +48,7 @@ async fn a_refused_v4_publish_closes_or_is_swallowed() {
     v4.publish("secret", b"", QoS::AtLeastOnce).await;
     assert_eq!(v4.closed().await, None);
     assert_eq!(world.metrics.closed(Closed::Refused).get(), 1);
-    config.listeners[0].legacy_refusal = LegacyRefusal::Swallow;
+    config.listeners[0].options.v3_deny_action = V3DenyAction::Drop;
     let world = World::start(config, MemoryFabric::new()).await;
     let mut v4 = world.client_v4("v4").await;
     assert_eq!(v4.publish_acked("secret", b"").await, ReasonCode::Success);
@@ -66,7 +67,7 @@ async fn a_refused_v4_publish_closes_or_is_swallowed() {
 #[tokio::test]
 async fn mqtt_18_18_a_silent_client_is_not_kept_for_ever() {
     let mut config = config();
-    config.listeners[0].idle_max = std::time::Duration::from_secs(2);
+    config.listeners[0].options.mqtt.idle_max = Time::new(2000);
     let world = World::start(config, MemoryFabric::new()).await;
     let silent = Options::v4("silent").keep_alive(0);
     let mut silent = Client::connect(world.addr, silent).await;

@@ -1,6 +1,7 @@
 //! Malformed and illegal packets over a socket: the standard's code, then the close. Each row
 //! comes after its valid neighbour on the same connection. [mqtt 3.5]
 
+use weida_bridge::config::Size;
 use weida_mqtt::codec::{ReasonCode, Version};
 
 use crate::common::{Client, World};
@@ -252,7 +253,7 @@ async fn mqtt_18_46_a_topic_of_65_k_slashes_is_refused() {
 async fn user_properties_beyond_the_bound_cost_the_message() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
-    config.limits.max_meta_bytes = 700;
+    config.limits.max_meta_bytes = Size::new(700);
     let world = World::start(config, weida_bridge::MemoryFabric::new()).await;
     let mut client = world.client("c").await;
     for (count, code) in [
@@ -313,7 +314,7 @@ async fn mqtt_18_39_unknown_acknowledgements_are_no_close() {
 async fn mqtt_3_3_a_payload_that_is_not_utf8_is_answered_0x99_when_validated() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
-    config.listeners[0].validate_payload_utf8 = true;
+    config.listeners[0].options.mqtt.validate_payload_utf8 = true;
     let world = World::start(config, weida_bridge::MemoryFabric::new()).await;
     let mut client = world.client("c").await;
     let rows: [(&[u8], ReasonCode); 2] = [

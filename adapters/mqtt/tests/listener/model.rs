@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions,
     SubscribeProperties, TopicFilter, Unsubscribe, UserProperties,
@@ -203,9 +204,9 @@ struct Model {
 impl Model {
     async fn new(seed: u64, disk: Option<Disk>) -> Self {
         let mut config = config();
-        config.listeners[0].session_expiry_max = SessionExpiry::Never;
-        config.listeners[0].anonymous_sessions = true;
-        config.limits.takeovers_per_minute = u32::MAX;
+        config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
+        config.listeners[0].options.anonymous_sessions = true;
+        config.limits.takeovers_per_minute = Count::new(1_000_000);
         let world = match &disk {
             Some(disk) => World::on(config.clone(), disk).await,
             None => World::start(config.clone(), MemoryFabric::new()).await,

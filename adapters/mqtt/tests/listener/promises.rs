@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use weida_bridge::Store;
+use weida_bridge::config::{Size, Time};
 use weida_bridge::store::{Batch, KeyRange};
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
@@ -22,8 +23,9 @@ const QUIET: Duration = Duration::from_millis(60);
 fn kept() -> Config {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(HOUR.into()));
-    listener.anonymous_sessions = true;
+    listener.options.session_expiry_max =
+        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
+    listener.options.anonymous_sessions = true;
     config
 }
 
@@ -104,7 +106,7 @@ async fn mqtt_4_3_every_promise_waits_for_the_disk() {
 #[tokio::test]
 async fn mqtt_3_4_no_session_begins_without_the_disk() {
     let mut config = kept();
-    config.listeners[0].handshake_timeout = Duration::from_millis(300);
+    config.listeners[0].common.handshake_timeout = Some(Time::new(300));
     let world = World::on(config, &Disk::new()).await;
     world.cut_disk();
     for _ in 0..2 {
@@ -115,7 +117,7 @@ async fn mqtt_3_4_no_session_begins_without_the_disk() {
         let refused = Client::try_connect(world.addr, v4).await;
         assert_eq!(refused.refusal(), Some(ReasonCode::ServerUnavailable));
     }
-    assert!(!world.control.is_keeping());
+    assert!(!weida_bridge::Component::is_persisting(&world.server));
     world.client("short").await.ping().await;
     world.mend_disk();
     let mut let_in = Client::try_connect(world.addr, stays("kept")).await;
@@ -354,7 +356,7 @@ async fn mqtt_4_8_sessions_without_a_listener_are_purged() {
         },
     )
     .await;
-    config.listeners[0].group = "renamed".into();
+    config.listeners[0].options.mqtt.group = "renamed".into();
     World::on(config, &disk).await.stop().await;
     for table in [Table::Session, Table::Filter, Table::Queue] {
         let rows = disk.0.scan(table.all(), 9).await.unwrap();
@@ -368,7 +370,7 @@ async fn mqtt_4_8_sessions_without_a_listener_are_purged() {
 async fn mqtt_12_1_long_queues_are_on_the_disk() {
     const MESSAGES: usize = 400;
     let mut config = kept();
-    config.limits.max_held_bytes = 128 << 10;
+    config.limits.max_held_bytes = Size::new(128 << 10);
     for killed in [false, true] {
         let disk = Disk::new();
         let mut world = World::on(config.clone(), &disk).await;
@@ -425,11 +427,11 @@ async fn mqtt_12_1_long_queues_are_on_the_disk() {
 #[tokio::test]
 async fn mqtt_3_4_an_operator_ends_connections_and_sessions() {
     let world = World::on(kept(), &Disk::new()).await;
-    assert_eq!(world.control.end("c", true), 0, "there is none");
+    assert!(!world.end_session("c", true), "there is none");
     for purge in [false, true] {
         let mut client = Client::connect(world.addr, stays("c")).await;
         client.subscribe("x", QOS1).await;
-        assert_eq!(world.control.end("c", purge), 1);
+        assert!(world.end_session("c", purge));
         let reason = client.closed().await;
         assert_eq!(reason, Some(ReasonCode::AdministrativeAction));
         let client = Client::connect(world.addr, stays("c")).await;
@@ -437,7 +439,7 @@ async fn mqtt_3_4_an_operator_ends_connections_and_sessions() {
         drop(client);
     }
     eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
-    assert_eq!(world.control.end("c", false), 0, "nobody is there");
-    assert_eq!(world.control.end("c", true), 1);
+    assert!(!world.end_session("c", false), "nobody is there");
+    assert!(world.end_session("c", true));
     assert!(!present(&Client::connect(world.addr, stays("c")).await));
 }

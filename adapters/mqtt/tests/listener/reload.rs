@@ -1,22 +1,26 @@
 //! Another configuration for a running adapter: who is connected stays, and what holds from then on. [gateway 7.4]
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use weida_bridge::{MemoryFabric, Outcome};
-use weida_mqtt::RenewalError;
+use weida_bridge::config::Size;
+use weida_bridge::{Component as _, MemoryFabric, Outcome};
 use weida_mqtt::codec::{QoS, ReasonCode};
-use weida_mqtt::config::{AuthMethod, Bind, Config, ListenerConfig};
+use weida_mqtt::config::{Bind, Config, SessionExpiry, TopicFilter};
 use weida_testkit::free_address;
 
-use crate::common::{Client, Options, World, allow, config, egress, envelope, eventually, push};
+use crate::common::{
+    Client, Disk, Options, World, allow, config, context, egress, envelope, eventually, listener,
+    push,
+};
 
 const QUIET: Duration = Duration::from_millis(100);
 
 /// Puts a configuration into force.
 async fn renew(world: &World, config: &Config, fabric: &MemoryFabric) {
-    let renewal = world.renewer.prepare(config, fabric).unwrap();
-    assert!(renewal.commit().await);
+    let renewal = world.server.prepare(config, &fabric.context()).unwrap();
+    renewal.apply().await;
 }
 
 /// Clients stay connected, their next publish takes the routes of now, and what a route has is answered though the route is gone.
@@ -98,11 +102,6 @@ async fn gateway_7_4_grants_change_under_connected_clients() {
 /// cannot be had changes nothing.
 #[tokio::test]
 async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
-    let listener = |name, at: &str| {
-        let mut listener = ListenerConfig::new(name, at.parse().unwrap());
-        listener.auth = vec![AuthMethod::Anonymous];
-        listener
-    };
     let mut config = config();
     config
         .listeners
@@ -112,13 +111,15 @@ async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
     let mut goes = Client::connect(world.addrs[1], Options::v5("goes")).await;
 
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    config.listeners[0].max_message_bytes = 1024;
+    config.listeners[0].common.max_message_bytes = Some(Size::new(1024));
     config.listeners[1] = listener("third", &taken.local_addr().unwrap().to_string());
-    let refused = world.renewer.prepare(&config, &MemoryFabric::new());
-    match refused {
-        Err(RenewalError::Bind(error)) => assert_eq!(&*error.listener, "third"),
-        other => panic!("{other:?}"),
-    }
+    let refused = world
+        .server
+        .prepare(&config, &MemoryFabric::new().context());
+    assert_eq!(
+        refused.unwrap_err().key.as_deref(),
+        Some("listener.third.bind")
+    );
     let large = [0; 1025];
     assert_eq!(
         stays.publish_acked("x", &large).await,
@@ -134,11 +135,11 @@ async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
         stays.publish_acked("x", &large).await,
         ReasonCode::QuotaExceeded
     );
-    let addrs = world.renewer.local_addrs();
-    let names: Vec<_> = addrs.iter().map(|it| &*it.listener).collect();
+    let addrs = world.server.addresses();
+    let names: Vec<_> = addrs.iter().map(|(name, _)| &**name).collect();
     assert_eq!(names, ["mqtt", "third"]);
-    assert_eq!(addrs[0].at, Bind::Ip(world.addr));
-    Client::connect(addrs[1].at.ip().unwrap(), Options::v5("new")).await;
+    assert_eq!(addrs[0].1, Bind::Ip(world.addr));
+    Client::connect(addrs[1].1.ip().unwrap(), Options::v5("new")).await;
     Client::connect(world.addr, Options::v5("another")).await;
     eventually("the old port is free", || {
         std::net::TcpListener::bind(world.addrs[1]).is_ok()
@@ -151,8 +152,43 @@ async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
 async fn gateway_7_4_what_sessions_share_needs_a_restart() {
     let mut config = config();
     let world = World::start(config.clone(), MemoryFabric::new()).await;
-    config.listeners[0].group = "another".into();
-    let refused = world.renewer.prepare(&config, &MemoryFabric::new());
+    config.listeners[0].options.mqtt.group = "another".into();
+    let refused = world
+        .server
+        .prepare(&config, &MemoryFabric::new().context());
     let text = refused.unwrap_err().to_string();
     assert!(text.contains("mqtt.group"), "{text}");
+}
+
+#[tokio::test]
+async fn a_route_takes_a_message_once_while_its_filters_change() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let mut config = config();
+    config.ingress = vec![push("in", "plant/#")];
+    let world = World::start(config.clone(), fabric.clone()).await;
+    let mut client = world.client("c").await;
+    for (filters, expected) in [(&["plant/#", "+/alarm"][..], 3), (&["+/alarm"], 5)] {
+        let filters = filters.iter().map(|text| TopicFilter::parse(text).unwrap());
+        config.ingress[0].filters = filters.collect();
+        renew(&world, &config, &fabric).await;
+        for topic in ["plant/alarm", "plant/temp", "yard/alarm", "yard/temp"] {
+            client.publish_acked(topic, b"").await;
+        }
+        assert_eq!(probe.seen(), expected);
+    }
+}
+
+#[tokio::test]
+async fn listeners_that_are_added_again_have_their_stored_sessions() {
+    let cx = context(Arc::new(MemoryFabric::new()), Some(Disk::new().run()));
+    let mut config = config();
+    config.listeners[0].options.anonymous_sessions = true;
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
+    for expected in [0, 1] {
+        let world = World::serve(&config, &cx, None).await;
+        assert_eq!(world.server.sessions().len(), expected);
+        drop(Client::connect(world.addr, Options::v5("c").expiry(3600)).await);
+        world.stop().await;
+    }
 }

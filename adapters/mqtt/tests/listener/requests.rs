@@ -213,8 +213,8 @@ async fn mqtt_11_4_who_gets_no_copy_is_not_waited_for() {
     let mut config = config();
     config.egress = vec![egress("rpc", AckOn::Reply)];
     let listener = &mut config.listeners[0];
-    listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(3600));
-    listener.anonymous_sessions = true;
+    listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
+    listener.options.anonymous_sessions = true;
     let world = World::start(config, fabric).await;
     let mut device = Client::connect(world.addr, Options::v5("device").expiry(3600)).await;
     device.subscribe("rpc/#", QoS::AtMostOnce).await;
@@ -253,7 +253,7 @@ async fn mqtt_n9_v4_has_no_request_and_no_reply() {
 #[tokio::test]
 async fn mqtt_3_3_response_information_is_a_place_of_ones_own() {
     let mut config = config();
-    config.listeners[0].response_information = true;
+    config.listeners[0].options.mqtt.response_information = true;
     config.grants = vec![allow("anonymous", &["#", "$reply/#"], &["#"])];
     let world = World::start(config, MemoryFabric::new()).await;
     let mut options = Options::v5("asking");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use weida_bridge::config::Count;
 use weida_bridge::{AckOn, MemoryFabric, Outcome, RetainPolicy};
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, SubscriptionId,
@@ -153,7 +154,7 @@ async fn mqtt_5_3_retain_handling() {
 async fn mqtt_18_12_retained_messages_are_sent_for_everything() {
     let mut config = config();
     // Far less room than there are messages: nothing may be dropped for that.
-    config.listeners[0].queue.messages = 20;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(20);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut sensor = world.client("sensor").await;
     for at in 0..500 {
@@ -211,7 +212,7 @@ async fn mqtt_6_the_remaining_expiry_is_told() {
 #[tokio::test]
 async fn mqtt_6_what_may_not_be_retained_is_not_delivered() {
     let mut config = config();
-    config.limits.max_retained = 1;
+    config.limits.max_retained = Count::new(1);
     config.grants = vec![allow("anonymous", &["#"], &["#"])];
     config.grants[0].retain = Some(filters(&["state/#"]));
     let world = World::start(config, MemoryFabric::new()).await;
@@ -297,7 +298,7 @@ async fn mqtt_6_weida_input_is_retained_when_marked() {
         probes.push((id, fabric.add_egress(id, 16)));
         let mut route = egress(id, AckOn::Receipt);
         route.route.retain = policy;
-        route.retain = all;
+        route.to.retain = all;
         config.egress.push(route);
     }
     let world = World::start(config, fabric).await;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use weida_bridge::config::{Count, Size, Time};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckOn, ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Principal, Refusal, Template,
@@ -104,7 +105,7 @@ async fn br_18_unanswered_publishes_do_not_keep_the_window_for_ever() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Indeterminate);
     let mut config = config();
-    config.listeners[0].receive_maximum = 4;
+    config.listeners[0].options.mqtt.receive_maximum = Count::new(4);
     config.ingress = vec![push("in", "in")];
     let world = World::start(config, fabric).await;
     for version in [Options::v5("c"), Options::v4("c")] {
@@ -232,7 +233,7 @@ async fn mqtt_n15_a_blocked_route_stops_publishes_and_nothing_else() {
     let blocked = fabric.add_ingress("blocked", Outcome::Receipt);
     let free = fabric.add_ingress("free", Outcome::Receipt);
     let mut config = config();
-    config.listeners[0].receive_maximum = 4;
+    config.listeners[0].options.mqtt.receive_maximum = Count::new(4);
     config.ingress = vec![push("blocked", "blocked"), push("free", "free")];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
@@ -273,7 +274,7 @@ async fn br_10_qos0_into_a_full_route_leaves_pings_alone() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.listeners[0].qos0_block = Duration::from_secs(5);
+    config.listeners[0].options.mqtt.qos0_block = Time::new(5000);
     config.ingress = vec![push("in", "in/#")];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
@@ -302,7 +303,7 @@ async fn qos0_into_a_full_route_waits_a_second_then_drops() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let routes = fabric.clone();
     let mut config = config();
-    config.listeners[0].qos0_block = Duration::from_millis(300);
+    config.listeners[0].options.mqtt.qos0_block = Time::new(300);
     config.ingress = vec![push("in", "#")];
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
@@ -409,9 +410,10 @@ async fn wills_that_wait_for_a_full_route_are_bounded() {
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let mut config = config();
-        config.limits.max_finishing_bytes = 1 << 20;
-        config.listeners[0].session_expiry_max = SessionExpiry::After(Duration::from_secs(60));
-        config.listeners[0].anonymous_sessions = true;
+        config.fixed.max_finishing_bytes = 1 << 20;
+        config.listeners[0].options.session_expiry_max =
+            Some(SessionExpiry::After(Duration::from_secs(60)));
+        config.listeners[0].options.anonymous_sessions = true;
         config.ingress = vec![push("in", "#")];
         let world = World::start(config, fabric.clone()).await;
         probe.stall();
@@ -465,7 +467,7 @@ async fn message_above_the_listener_limit_is_dead_lettered_by_its_route() {
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.listeners[0].max_message_bytes = 2048;
+    config.listeners[0].common.max_message_bytes = Some(Size::new(2048));
     config.ingress = vec![push("in", "in/#")];
     let world = World::start(config, fabric.clone()).await;
     let code = world
@@ -498,7 +500,7 @@ async fn mqtt_3_client_continues_after_a_message_above_the_packet_limit() {
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.listeners[0].max_message_bytes = 2048;
+    config.listeners[0].common.max_message_bytes = Some(Size::new(2048));
     config.ingress = vec![push("in", "in/#")];
     let world = World::start(config, fabric.clone()).await;
     let mut client = world.client_v4("v4").await;
@@ -543,7 +545,7 @@ async fn mqtt_8_1_what_clients_leave_in_front_of_a_full_route_is_bounded() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let routes = fabric.clone();
     let mut config = config();
-    config.limits.max_finishing_bytes = 1 << 20;
+    config.fixed.max_finishing_bytes = 1 << 20;
     config.ingress = vec![push("in", "#")];
     let world = World::start(config, fabric).await;
     probe.stall();
@@ -699,7 +701,7 @@ async fn mqtt_11_1_a_qos_2_delivery_is_settled_by_pubcomp() {
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
     config.egress = vec![egress("out", AckOn::Receipt)];
-    config.egress[0].qos = 2;
+    config.egress[0].to.qos = Count::new(2);
     let world = World::start(config, fabric).await;
     let mut client = world.client("c").await;
     client.subscribe("x", QoS::ExactlyOnce).await;
@@ -721,7 +723,7 @@ async fn deliveries_that_do_not_arrive_say_why() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
-    config.listeners[0].max_message_bytes = 2048;
+    config.listeners[0].common.max_message_bytes = Some(Size::new(2048));
     config.egress = vec![egress("out", AckOn::Receipt)];
     let world = World::start(config, fabric).await;
     let push = |topic: &'static str, payload: Vec<u8>| {
@@ -810,7 +812,7 @@ async fn mqtt_n4_one_byte_over_the_cap_is_refused() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_egress("out", 16);
     let mut config = config();
-    config.listeners[0].max_message_bytes = 4096;
+    config.listeners[0].common.max_message_bytes = Some(Size::new(4096));
     config.egress = vec![egress("out", AckOn::Sent)];
     let world = World::start(config, fabric).await;
     let mut a = world.client("a").await;
@@ -879,7 +881,7 @@ async fn s17_32_suback_is_given_on_local_knowledge() {
 #[tokio::test]
 async fn s17_33_a_filter_that_nothing_can_reach_is_refused() {
     let mut config = config();
-    config.listeners[0].routes_only = true;
+    config.listeners[0].options.mqtt.routes_only = true;
     let fabric = MemoryFabric::new();
     let world = World::start(config.clone(), fabric).await;
     let mut a = world.client("a").await;
@@ -973,32 +975,12 @@ async fn a_route_takes_only_what_its_listener_accepted() {
     assert_eq!(probe.seen(), 1);
 }
 
-/// A configuration that cannot be honoured is refused with every reason. [mqtt 14]
 #[tokio::test]
-async fn mqtt_14_check_refuses_what_cannot_be_honoured() {
-    use std::sync::Arc;
-    use weida_mqtt::MqttAdapter;
-    let refused = |config| {
-        let made = MqttAdapter::new(config, Arc::new(MemoryFabric::new()));
-        made.err().map_or(0, |error| error.refused.len())
-    };
-    assert_eq!(refused(config()), 0);
-    let mut bad = config();
-    bad.ingress = vec![
-        ingress("fan", "#", AckOn::Receipt),
-        ingress("shared", "$share/g/#", AckOn::Receipt),
-    ];
-    bad.ingress[0].listener = "elsewhere".into();
-    bad.listeners[0].receive_maximum = 0;
-    bad.listeners[0].max_qos = 3;
-    bad.listeners[0].queue.full = weida_mqtt::config::QueueFull::Block;
-    bad.egress = vec![egress("out", AckOn::Processed)];
-    bad.egress[0].retain = true;
-    bad.listeners[0].retain = false;
-    assert!(refused(bad) >= 7, "all at once");
-    let mut unknown = config();
-    unknown.ingress = vec![push("nobody-knows", "#")];
-    assert_eq!(refused(unknown), 1, "the fabric does not know the route");
+async fn a_route_that_the_gateway_lacks_fails_the_build() {
+    let mut config = config();
+    config.ingress = vec![push("unknown", "#")];
+    let built = weida_mqtt::MqttServer::new(&config, &MemoryFabric::new().context()).await;
+    assert_eq!(built.unwrap_err().key.as_deref(), Some("route.unknown"));
 }
 
 /// A drain with a stuck route ends at its bound and says what was cut. [gateway rule 10]

@@ -4,12 +4,13 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use ring::{digest, hmac, pbkdf2};
 use weida_bridge::MemoryFabric;
+use weida_bridge::auth::CredentialFile;
+use weida_bridge::auth::scram::hash as scram_hash;
 use weida_mqtt::codec::{
     Auth, AuthProperties, Connack, Packet, PacketId, ReasonCode, Utf8Bytes, Version,
 };
-use weida_mqtt::config::{AuthMethod, Config, CredentialFile};
+use weida_mqtt::config::{AuthMethod, Config};
 use weida_mqtt::metrics::Closed;
-use weida_mqtt::scram_hash;
 
 use crate::common::{Client, Options, World, allow, config};
 
@@ -25,8 +26,11 @@ fn with_users(users: &[&str]) -> (Config, tempfile::TempDir) {
     std::fs::write(&path, lines).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     let mut config = config();
-    config.listeners[0].auth = vec![AuthMethod::Scram, AuthMethod::Password];
-    config.credentials = vec![CredentialFile { path, tenant: None }];
+    config.listeners[0].common.auth = vec![AuthMethod::Scram, AuthMethod::Password];
+    config.credentials = vec![CredentialFile {
+        file: path.into(),
+        tenant: None,
+    }];
     config.grants = vec![
         allow("user:ann", &["ann"], &[]),
         allow("user:bob", &["bob"], &[]),

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use weida_bridge::config::{Count, Parsed};
 use weida_bridge::{MemoryFabric, Outcome};
 use weida_mqtt::codec::{Ack, Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
-use weida_mqtt::config::{Config, QueueFull, SessionExpiry, Who};
+use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
 
 use crate::common::client::message;
 use crate::common::{Client, Options, World, config, eventually, push, with_passwords};
@@ -16,9 +17,10 @@ const HOUR: u32 = 3600;
 fn kept() -> Config {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    listener.session_expiry_max = SessionExpiry::After(Duration::from_secs(HOUR.into()));
-    listener.anonymous_sessions = true;
-    config.limits.takeovers_per_minute = 1000;
+    listener.options.session_expiry_max =
+        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
+    listener.options.anonymous_sessions = true;
+    config.limits.takeovers_per_minute = Count::new(1000);
     config
 }
 
@@ -246,7 +248,7 @@ async fn mqtt_4_8_mqtt_18_29_a_clamped_expiry_is_announced() {
         assert_eq!(connack.properties.session_expiry_secs, told, "{asked}");
     }
     let mut nobody = kept();
-    nobody.listeners[0].anonymous_sessions = false;
+    nobody.listeners[0].options.anonymous_sessions = false;
     let world = World::start(nobody, MemoryFabric::new()).await;
     let client = Client::connect(world.addr, Options::v5("c").expiry(60)).await;
     let connack = client.connack.unwrap();
@@ -316,7 +318,7 @@ async fn mqtt_18_38_the_receive_maximum_of_the_client_holds() {
 async fn mqtt_18_50_a_long_queue_arrives_complete() {
     const COUNT: usize = 10_000;
     let mut config = kept();
-    config.listeners[0].queue.messages = COUNT;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(COUNT as u64);
     let world = world(config).await;
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
@@ -366,8 +368,8 @@ async fn mqtt_18_50_a_long_queue_arrives_complete() {
 #[tokio::test]
 async fn mqtt_8_2_mqtt_18_31_end_session_is_heard_on_return() {
     let mut config = kept();
-    config.listeners[0].queue.full = QueueFull::EndSession;
-    config.listeners[0].queue.messages = 3;
+    config.listeners[0].options.mqtt.queue_full = QueueFull::EndSession;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(3);
     let world = world(config).await;
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
@@ -390,8 +392,9 @@ async fn mqtt_8_2_mqtt_18_31_end_session_is_heard_on_return() {
 async fn mqtt_8_2_block_holds_the_acknowledgement_back() {
     let mut config = kept();
     let listener = &mut config.listeners[0];
-    (listener.queue.full, listener.queue.messages) = (QueueFull::Block, 2);
-    listener.queue_block_for = vec![Who::new("anonymous")];
+    listener.options.mqtt.queue_full = QueueFull::Block;
+    listener.options.mqtt.queue_messages = Count::new(2);
+    listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
     let world = world(config).await;
     let mut reader = Client::connect(world.addr, stays("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
@@ -417,7 +420,7 @@ async fn mqtt_8_2_block_holds_the_acknowledgement_back() {
 #[tokio::test]
 async fn mqtt_18_32_answers_pass_a_full_queue() {
     let mut config = kept();
-    config.listeners[0].queue.messages = 5;
+    config.listeners[0].options.mqtt.queue_messages = Count::new(5);
     let world = world(config).await;
     let mut reader = Client::connect(world.addr, stays("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
@@ -436,7 +439,7 @@ async fn mqtt_18_32_answers_pass_a_full_queue() {
 #[tokio::test]
 async fn mqtt_9_4_an_absent_owner_keeps_its_client_id() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
-    config.listeners[0].session_expiry_max = SessionExpiry::Never;
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut owner = Client::connect(world.addr, stays("id").login("ann", "ann")).await;
     owner.subscribe("mine", QoS::AtLeastOnce).await;

@@ -200,9 +200,9 @@ async fn mqtt_5_5_reassign_decides_when_others_get_a_message() {
     for reassign in [Reassign::OnSessionEnd, Reassign::OnDisconnect] {
         let mut config = config();
         let listener = &mut config.listeners[0];
-        listener.reassign = reassign;
-        listener.anonymous_sessions = true;
-        listener.session_expiry_max = SessionExpiry::Never;
+        listener.options.mqtt.reassign = reassign;
+        listener.options.anonymous_sessions = true;
+        listener.options.session_expiry_max = Some(SessionExpiry::Never);
         let world = World::start(config, MemoryFabric::new()).await;
         let stays = || Options::v5("a").not_clean().expiry(60);
         let mut a = Client::connect(world.addr, stays()).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{Cause, Closed, Op};
 
@@ -57,7 +58,7 @@ async fn mqtt_18_6_an_expiry_0_session_is_not_inherited() {
 #[tokio::test]
 async fn s8_34_other_principal_is_refused_in_every_combination() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
-    config.limits.takeovers_per_minute = 100;
+    config.limits.takeovers_per_minute = Count::new(100);
     let world = World::start(config, MemoryFabric::new()).await;
     let versions = [Version::V311, Version::V5];
     for owner_version in versions {
@@ -111,7 +112,7 @@ async fn s8_34_a_wrong_credential_takes_nothing_over() {
 #[tokio::test]
 async fn label_policy_any_keeps_equal_ids_apart() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
-    config.listeners[0].label_policy = weida_mqtt::config::LabelPolicy::Any;
+    config.listeners[0].options.client_id_scope = weida_mqtt::config::ClientIdScope::Principal;
     let world = World::start(config, MemoryFabric::new()).await;
     let mut ann = Client::connect(world.addr, Options::v5("id").login("ann", "ann")).await;
     let mut bob = Client::connect(world.addr, Options::v5("id").login("bob", "bob")).await;
@@ -123,8 +124,8 @@ async fn label_policy_any_keeps_equal_ids_apart() {
 #[tokio::test]
 async fn scenario_21_mqtt_4_7_flapping_bans_the_newest_address() {
     let mut config = config();
-    config.limits.per_ip_exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = 1000;
+    config.fixed.exempt_loopback = false;
+    config.limits.new_connections_per_second_per_ip = Count::new(1000);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut owner = world.client("flap").await;
     for _ in 0..5 {
@@ -144,7 +145,7 @@ async fn scenario_21_mqtt_4_7_flapping_bans_the_newest_address() {
 #[tokio::test]
 async fn racing_connects_of_one_id_leave_exactly_one() {
     let mut config = config();
-    config.limits.takeovers_per_minute = 1000;
+    config.limits.takeovers_per_minute = Count::new(1000);
     let world = World::start(config, MemoryFabric::new()).await;
     let mut clients: Vec<Client> = Vec::new();
     let racing = (0..8).map(|_| Client::connect(world.addr, Options::v5("race")));

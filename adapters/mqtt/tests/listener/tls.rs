@@ -11,10 +11,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use weida_bridge::MemoryFabric;
+use weida_bridge::config::{ClientAuth, ServerTlsConfig};
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, UserName, Version,
 };
-use weida_mqtt::config::{AuthMethod, ClientAuth, Config, TlsConfig, WebSocket};
+use weida_mqtt::config::{AuthMethod, Config, WebSocket};
 use weida_mqtt::metrics::Op;
 
 use crate::common::{Options, World, allow, config, eventually};
@@ -88,17 +89,17 @@ fn serve(
     let write = |name: &str, text: &str| {
         let path = dir.join(name);
         std::fs::write(&path, text).unwrap();
-        path
+        path.into()
     };
     let mut config = config();
-    config.listeners[0].auth = vec![auth];
-    config.listeners[0].websocket = websocket;
-    config.listeners[0].tls = Some(TlsConfig {
+    config.listeners[0].common.auth = vec![auth];
+    config.listeners[0].options.mqtt.websocket = websocket;
+    config.listeners[0].common.tls = Some(ServerTlsConfig {
         cert_file: write("server.crt", &server.pem.0),
         key_file: write("server.key", &server.pem.1),
         client_ca_file: Some(write("ca.pem", &pki.ca.pem())),
         client_crl_file: client_crl.map(|list| write("revoked.pem", &list)),
-        client_auth,
+        client_auth: Some(client_auth),
     });
     config.grants = vec![
         allow("anonymous", &["#"], &["#"]),

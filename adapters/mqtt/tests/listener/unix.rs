@@ -2,21 +2,19 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
 
 use tokio::net::UnixStream;
 use weida_bridge::MemoryFabric;
-use weida_mqtt::MqttAdapter;
+use weida_mqtt::MqttServer;
 use weida_mqtt::codec::{ReasonCode, Version};
-use weida_mqtt::config::{AuthMethod, Bind, Config, ListenerConfig};
+use weida_mqtt::config::{AuthMethod, Bind, Config, Listener};
 
 use crate::common::{Client, Options, World, allow, config};
 
 /// The usual listener, and one on `path` that asks the kernel.
 fn on_socket(path: &Path) -> Config {
     let mut config = config();
-    let mut listener = ListenerConfig::new("local", Bind::Unix(path.into()));
-    listener.auth = vec![AuthMethod::UnixPeer];
+    let listener = Listener::new("local", Bind::Unix(path.into()), AuthMethod::UnixPeer);
     config.listeners.push(listener);
     config
 }
@@ -77,10 +75,13 @@ async fn a_dead_socket_is_replaced_and_nothing_else() {
     let plain = dir.path().join("plain");
     std::fs::write(&plain, "text").unwrap();
     for taken in [&path, &plain] {
-        let adapter = MqttAdapter::new(on_socket(taken), Arc::new(MemoryFabric::new())).unwrap();
-        let refused = adapter.bind().await.unwrap_err();
-        assert_eq!(refused.source.kind(), std::io::ErrorKind::AddrInUse);
-        assert_eq!(refused.at, Bind::Unix(taken.clone()));
+        let built = MqttServer::new(&on_socket(taken), &MemoryFabric::new().context()).await;
+        let message = built.unwrap_err().message;
+        let expected = format!(
+            "cannot bind unix:{}: Address already in use",
+            taken.display()
+        );
+        assert!(message.contains(&expected), "{message}");
     }
     assert_eq!(std::fs::read_to_string(&plain).unwrap(), "text");
     connect(&path, Options::v5("c")).await;

@@ -27,7 +27,7 @@ const PONG: u8 = 10;
 const FIN: u8 = 0x80;
 
 fn websocket(mut config: Config) -> Config {
-    config.listeners[0].websocket = Some(WebSocket::default());
+    config.listeners[0].options.mqtt.websocket = Some(WebSocket::default());
     config
 }
 

@@ -16,14 +16,16 @@ mod source;
 use std::convert::Infallible;
 
 use weida_bridge::ConnectionState;
+use weida_net::Disconnect;
 
-pub use self::names::{NATS, reserved_subjects};
+pub use self::names::NATS;
+pub(crate) use self::names::reserved_subjects;
 
 pub(crate) use self::sink::sink;
 use self::sink::{Publisher, Requester};
 pub(crate) use self::source::source;
 use self::source::{Consumer, Subscriber, Watch};
-use crate::client::{End, Role, Seat, Wire};
+use crate::client::{Role, Seat, Wire};
 
 /// What one connection does.
 pub(crate) enum Work {
@@ -47,16 +49,18 @@ pub(crate) struct Idle;
 impl Role for Idle {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
         let serves = seat.attend(&mut wire, seat.stop.cancelled());
-        serves.await.map_or_else(|end| end, |()| End::SHUTDOWN)
+        serves
+            .await
+            .map_or_else(|end| end, |()| Disconnect::SHUTDOWN)
     }
 
     fn set_state(&self, _: ConnectionState) {}
 }
 
 /// Returns how a loop ended that only ends with an error.
-fn ended(result: Result<Infallible, End>) -> End {
+fn ended(result: Result<Infallible, Disconnect>) -> Disconnect {
     let Err(end) = result;
     end
 }

@@ -3,8 +3,8 @@
 use weida_bridge::reserved::{Toward, is_reserved};
 use weida_bridge::{ReservedNames, Space};
 
-use crate::client::Target;
 use crate::codec::Subject;
+use crate::config::Target;
 
 /// NATS subjects: tokens at `.`, wildcards `*` and final `>`, which wants one token at least; never empty.
 ///
@@ -18,25 +18,13 @@ use crate::codec::Subject;
 /// assert_eq!(NATS.name_to(&WEIDA, "a.%3E")?, "a.>");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const NATS: Space = Space::new('.')
-    .one("*")
-    .rest(">")
-    .rest_needs_one()
-    .reserve(
-        "\0\x01\x02\x03\x04\x05\x06\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16\x17\
-         \x18\x19\x1a\x1b\x1c\x1d\x1e\x1f \x7f",
-    )
-    .reserve_whole(&["*", ">"])
-    .refuse_empty()
-    .spell_empty()
-    .max_bytes((4 << 10) - 64);
+pub const NATS: Space = weida_bridge::names::syntax::NATS;
 
 /// Returns the subjects that a route to `target` publishes to only if it names them: the server's
 /// APIs, inboxes, and the reply prefixes of service imports and superclusters.
-#[must_use]
-pub fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
+pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
     match target {
-        Target::Subject | Target::Ask(_) | Target::Stream(_) => {
+        Target::Subject | Target::Ask(_) | Target::Stream { .. } => {
             ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_", "_GR_"])
                 .with_configured(inbox_prefix.as_str())
         }

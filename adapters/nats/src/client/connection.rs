@@ -15,25 +15,17 @@ use std::time::Duration;
 
 use async_nats::ServerInfo;
 use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use weida_net::{Disconnect, DisconnectKind, Stream};
 
-use super::config::Broker;
-use super::end::End;
+use super::Broker;
 use super::notice::Notice;
 use super::wire::{Facts, Unsent};
-use crate::codec::{
-    ClientOp, Decoded, Limits, MessageRef, Op, PublishRef, QueueGroup, ServerOp, Sid, Subject,
-    Violation,
-};
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::client::reason;
+use crate::codec::{ClientOp, ControlOp, MessageRef, PublishRef, QueueGroup, Subject, Violation};
+use crate::metrics::BrokerMetrics;
 
-/// Servers allow a `max_payload` of up to 64 MiB, and `INFO` lists a whole cluster.
-const LIMITS: Limits = Limits {
-    max_line_bytes: 64 << 10,
-    max_info_bytes: 2 << 20,
-    max_payload_bytes: 65 << 20,
-};
 /// The read buffer starts at `MIN_READ` bytes and doubles up to `MAX_READ` while reads fill it.
 const MIN_READ: usize = 2 << 10;
 const MAX_READ: usize = 64 << 10;
@@ -44,13 +36,9 @@ const MAX_IDLE_BUFFER: usize = 512 << 10;
 /// Ping intervals without a sign of life after which the connection is closed.
 const MAX_SILENT_INTERVALS: u32 = 2;
 
-trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
-
-/// An authenticated connection with at most one subscription.
+/// An authenticated connection.
 pub(crate) struct Connection {
-    stream: Box<dyn Stream>,
+    stream: Stream,
     facts: Facts,
     pub(crate) max_payload: usize,
     pub(crate) answer_timeout: Duration,
@@ -84,20 +72,18 @@ pub(crate) enum Event<'a> {
 }
 
 impl Connection {
-    fn new(
-        stream: Box<dyn Stream>,
-        info: ServerInfo,
-        broker: &Broker,
-        metrics: Arc<BrokerMetrics>,
-    ) -> Self {
+    fn new(stream: Stream, info: ServerInfo, broker: &Broker, metrics: Arc<BrokerMetrics>) -> Self {
         let now = Instant::now();
-        let mut keepalive = interval_at(now + broker.ping_interval, broker.ping_interval);
+        let mut keepalive = interval_at(
+            now + broker.nats.ping_interval.get(),
+            broker.nats.ping_interval.get(),
+        );
         keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             stream,
             max_payload: info.max_payload,
             facts: Facts::new(info),
-            answer_timeout: broker.answer_timeout,
+            answer_timeout: broker.nats.answer_timeout.get(),
             metrics,
             read: Vec::new(),
             parsed: 0,
@@ -124,9 +110,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Queues the connection's one subscription.
-    pub(crate) fn subscribe(&mut self, subject: Subject, queue: Option<QueueGroup>) {
-        let sid = sid();
+    /// Queues a subscription with the ID `sid`.
+    pub(crate) fn subscribe(&mut self, subject: &Subject, queue: Option<&QueueGroup>, sid: usize) {
         ClientOp::Subscribe {
             subject,
             queue,
@@ -135,10 +120,9 @@ impl Connection {
         .encode(&mut self.write);
     }
 
-    /// Queues the end of the subscription. Messages in transit are still received.
-    pub(crate) fn unsubscribe(&mut self) {
-        let (sid, after) = (sid(), None);
-        ClientOp::Unsubscribe { sid, after }.encode(&mut self.write);
+    /// Queues the end of a subscription. Messages in transit are still received.
+    pub(crate) fn unsubscribe(&mut self, sid: usize) {
+        ClientOp::Unsubscribe { sid }.encode(&mut self.write);
     }
 
     /// Queues a `PING` and returns its number.
@@ -168,15 +152,15 @@ impl Connection {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub(crate) async fn exchange(&mut self) -> Result<(), End> {
+    pub(crate) async fn exchange(&mut self) -> Result<(), Disconnect> {
         poll_fn(|cx| self.poll_exchange(cx)).await
     }
 
-    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Disconnect>> {
         while self.keepalive.poll_tick(cx).is_ready() {
             self.silent_intervals += 1;
             if self.silent_intervals > MAX_SILENT_INTERVALS {
-                return Poll::Ready(Err(End::SILENT));
+                return Poll::Ready(Err(reason::SILENT));
             }
             self.timed_ping = (self.ping(), Instant::now());
         }
@@ -190,8 +174,8 @@ impl Connection {
             Poll::Pending => ready!(flushed),
         };
         Poll::Ready(result.map_err(|error| match &self.last_error {
-            Some(text) => End::LOST.saying(text),
-            None => End::LOST.saying(&error.to_string()),
+            Some(text) => reason::LOST.with_detail(text),
+            None => reason::LOST.with_detail(error),
         }))
     }
 
@@ -243,39 +227,39 @@ impl Connection {
     }
 
     /// Returns the next event in the read buffer, and answers the server's pings.
-    pub(crate) fn next_event(&mut self) -> Result<Option<Event<'_>>, End> {
+    pub(crate) fn next_event(&mut self) -> Result<Option<Event<'_>>, Disconnect> {
         loop {
             let unparsed = &self.read[self.parsed..];
             if MessageRef::is_at_start_of(unparsed) {
-                let parsed = MessageRef::parse(unparsed, &LIMITS).map_err(protocol_error)?;
+                let parsed = MessageRef::parse(unparsed).map_err(protocol_error)?;
                 return Ok(parsed.map(|(message, length)| {
                     self.parsed += length;
                     Event::Message(message)
                 }));
             }
-            let Some((op, length)) = control_line(unparsed).map_err(protocol_error)? else {
+            let Some((op, length)) = ControlOp::parse(unparsed).map_err(protocol_error)? else {
                 return Ok(None);
             };
             self.parsed += length;
             match op {
-                ServerOp::Ping => ClientOp::Pong.encode(&mut self.write),
-                ServerOp::Pong if self.pongs < self.pings => {
+                ControlOp::Ping => ClientOp::Pong.encode(&mut self.write),
+                ControlOp::Pong if self.pongs < self.pings => {
                     self.pongs += 1;
                     if self.pongs == self.timed_ping.0 {
-                        self.metrics.answered(self.timed_ping.1.elapsed());
+                        self.metrics.status.set_rtt(self.timed_ping.1.elapsed());
                     }
                     self.last_error = None;
                     return Ok(Some(Event::Pong(self.pongs)));
                 }
-                ServerOp::Error(text) => {
+                ControlOp::Error(text) => {
                     let notice = Notice::of_error(&text);
                     if matches!(notice, Notice::Other(_)) {
                         self.last_error = Some(text);
                     }
                     return Ok(Some(Event::Notice(notice)));
                 }
-                ServerOp::Info(json) => {
-                    let Ok(info) = serde_json::from_slice::<ServerInfo>(json.as_bytes()) else {
+                ControlOp::Info(json) => {
+                    let Ok(info) = serde_json::from_slice::<ServerInfo>(json) else {
                         continue;
                     };
                     // A reload of the server can change the limit.
@@ -286,31 +270,13 @@ impl Connection {
                         return Ok(Some(Event::Notice(Notice::LameDuck)));
                     }
                 }
-                ServerOp::Pong | ServerOp::Ok | ServerOp::Message(_) => {}
+                ControlOp::Pong | ControlOp::Ok => {}
             }
         }
     }
 }
 
-/// Parses an operation without a payload, and returns it with its length.
-fn control_line(src: &[u8]) -> Result<Option<(ServerOp, usize)>, Violation> {
-    let Some(end) = memchr::memchr(b'\n', src) else {
-        let max_bytes = LIMITS.max_info_bytes;
-        return match src.len() > max_bytes {
-            true => Err(Violation::LineTooLong { max_bytes }),
-            false => Ok(None),
-        };
-    };
-    match ServerOp::decode(&mut BytesMut::from(&src[..=end]), &LIMITS)? {
-        Decoded::Op(op) => Ok(Some((op, end + 1))),
-        Decoded::NeedMore(_) => Err(Violation::UnknownOperation),
-    }
-}
-
-fn protocol_error(violation: Violation) -> End {
-    End::new(Ended::Lost, "the server violated the NATS protocol").saying(&violation.to_string())
-}
-
-fn sid() -> Sid {
-    Sid::parse("1").expect("a digit is a valid subscription ID")
+fn protocol_error(violation: Violation) -> Disconnect {
+    let reason = "the server violated the NATS protocol";
+    Disconnect::new(DisconnectKind::ProtocolError, reason).with_detail(violation)
 }

@@ -10,14 +10,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_bridge::{Claim, ConnectionState};
+use weida_net::{BrokerUrl, Disconnect};
 
-use super::config::{Broker, BrokerAddr};
+use super::Broker;
 use super::connection::{Connection, Event};
-use super::end::End;
 use super::notice::Notice;
 use super::wire::{Facts, Heard, Line, Wire};
+use crate::client::reason;
 use crate::codec::MessageRef;
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::metrics::BrokerMetrics;
 
 /// How long a complaint may come after the answer behind it.
 const COMPLAINTS_BEHIND: Duration = Duration::from_millis(5);
@@ -29,9 +30,9 @@ pub(crate) trait Connect: Send + Sized {
     /// Connects to one address and logs in.
     fn open(
         broker: &Broker,
-        addr: &BrokerAddr,
+        url: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,
-    ) -> impl Future<Output = Result<Self, End>> + Send;
+    ) -> impl Future<Output = Result<Self, Disconnect>> + Send;
 
     /// Returns what the server reported about itself.
     fn facts(&self) -> &Facts;
@@ -46,7 +47,7 @@ pub(crate) trait Role: Send + 'static {
         &mut self,
         connection: Self::Connection,
         seat: &Seat,
-    ) -> impl Future<Output = End> + Send;
+    ) -> impl Future<Output = Disconnect> + Send;
 
     /// Goes on with what needs no connection.
     ///
@@ -59,7 +60,7 @@ pub(crate) trait Role: Send + 'static {
     fn set_state(&self, state: ConnectionState);
 
     /// Completes the work of a connection that has ended, also if `serve` was cancelled.
-    fn disconnected(&mut self, _end: &End, _seat: &Seat) {}
+    fn disconnected(&mut self, _end: &Disconnect, _seat: &Seat) {}
 }
 
 /// Where a role sits: how it is heard above.
@@ -75,25 +76,25 @@ pub(crate) struct Seat {
 
 impl Seat {
     /// Counts and logs a notice. Fails if the server is shutting down and another one is known.
-    pub(crate) fn record(&self, notice: &Notice) -> Result<(), End> {
+    pub(crate) fn record(&self, notice: &Notice) -> Result<(), Disconnect> {
         match notice {
             Notice::LameDuck => {
-                self.metrics.lame_duck.add(1);
+                self.metrics.lame_duck.inc();
                 if !self.alone {
-                    return Err(End::LAME_DUCK);
+                    return Err(reason::LAME_DUCK);
                 }
                 warn!("server is in lame duck mode and no other server is known");
             }
             Notice::MayNotPublish(subject) => {
-                self.metrics.denied.add(1);
+                self.metrics.denied.inc();
                 warn!(subject = ?Claim(subject), "publish permission denied");
             }
             Notice::MayNotSubscribe { subject, queue } => {
-                self.metrics.denied.add(1);
+                self.metrics.denied.inc();
                 warn!(%subject, ?queue, "subscribe permission denied");
             }
             Notice::Other(text) => {
-                self.metrics.server_errors.add(1);
+                self.metrics.server_errors.inc();
                 debug!(text = ?Claim(text), "server reported an error");
             }
         }
@@ -106,7 +107,7 @@ impl Seat {
         &self,
         connection: &mut Connection,
         mut on_message: impl FnMut(MessageRef<'_>),
-    ) -> Result<(), End> {
+    ) -> Result<(), Disconnect> {
         let (ping, within) = (connection.ping(), connection.answer_timeout);
         let answered = timeout(within, async {
             loop {
@@ -117,7 +118,7 @@ impl Seat {
                     Some(Event::Pong(_)) => {}
                     Some(Event::Notice(notice)) => {
                         // A server in lame duck mode still answers, and closes the connection later.
-                        let _: Result<(), End> = self.record(&notice);
+                        let _: Result<(), Disconnect> = self.record(&notice);
                         if let Notice::MayNotSubscribe { subject, .. } = notice {
                             return Err(may_not_read(&subject));
                         }
@@ -125,13 +126,13 @@ impl Seat {
                 }
             }
         });
-        answered.await.unwrap_or(Err(End::SILENT))
+        answered.await.unwrap_or(Err(reason::SILENT))
     }
 
     /// Counts what a connection said. What only the route can judge comes back.
-    pub(crate) fn judge(&self, line: &Line, heard: Heard) -> Result<Heard, End> {
+    pub(crate) fn judge(&self, line: &Line, heard: Heard) -> Result<Heard, Disconnect> {
         match &heard {
-            Heard::Ended => return Err(End::LOST),
+            Heard::Ended => return Err(reason::LOST),
             Heard::Echo | Heard::NoEcho => {}
             Heard::Notice(notice) => {
                 self.record(notice)?;
@@ -144,12 +145,12 @@ impl Seat {
     }
 
     /// Waits until the server has judged everything that was written before.
-    pub(crate) async fn round_trip(&self, wire: &mut Wire) -> Result<(), End> {
+    pub(crate) async fn round_trip(&self, wire: &mut Wire) -> Result<(), Disconnect> {
         let (within, silence) = match wire.facts.inbox {
             true => {
                 let asked = wire.line.ask_echo().await;
-                asked.map_err(|_gone| End::LOST)?;
-                (wire.line.answer_timeout(), Err(End::SILENT))
+                asked.map_err(|_gone| reason::LOST)?;
+                (wire.line.answer_timeout(), Err(reason::SILENT))
             }
             // We cannot hear ourselves, only complaints.
             false => (NO_COMPLAINT, Ok(())),
@@ -183,7 +184,7 @@ impl Seat {
         &self,
         wire: &mut Wire,
         work: impl Future<Output = T>,
-    ) -> Result<T, End> {
+    ) -> Result<T, Disconnect> {
         let mut work = pin!(work);
         loop {
             tokio::select! {
@@ -202,6 +203,6 @@ impl Seat {
 }
 
 /// The route cannot read what it is for.
-pub(crate) fn may_not_read(subject: &str) -> End {
-    End::broken(Ended::Unfit, "no permission to subscribe to the subject").saying(subject)
+pub(crate) fn may_not_read(subject: &str) -> Disconnect {
+    reason::misconfigured("no permission to subscribe to the subject").with_detail(subject)
 }

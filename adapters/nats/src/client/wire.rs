@@ -28,17 +28,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
+use weida_net::tls::client_config_with_server_name;
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
 pub(crate) use self::line::{Line, Outgoing, Unsent};
 pub(crate) use self::reader::{Incoming, Reader, Unreadable};
 
-use super::config::{Auth, Broker, BrokerAddr};
-use super::end::End;
+use super::Broker;
+use super::login::{Login, warn_if_expiring};
 use super::notice::Notice;
 use super::role::Connect;
-use super::secrets::{client_config, warn_of_end};
-use crate::error::SecretError;
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::client::reason;
+use crate::metrics::BrokerMetrics;
 
 /// Messages that one subscription may have in front of its reader, which does nothing but read.
 const READER_MESSAGES: usize = 4096;
@@ -60,7 +61,7 @@ pub(crate) struct Wire {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) version: Box<str>,
-    pub(crate) cluster: Option<Box<str>>,
+    pub(crate) max_payload: usize,
     /// Other servers of its cluster.
     pub(crate) others: Vec<String>,
     /// It lets us receive answers.
@@ -71,7 +72,7 @@ impl Facts {
     pub(super) fn new(info: ServerInfo) -> Self {
         Self {
             version: info.version.into(),
-            cluster: info.cluster.map(Into::into),
+            max_payload: info.max_payload,
             others: info.connect_urls,
             inbox: true,
         }
@@ -88,9 +89,9 @@ impl Facts {
 impl Connect for Wire {
     async fn open(
         broker: &Broker,
-        addr: &BrokerAddr,
+        addr: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,
-    ) -> Result<Self, End> {
+    ) -> Result<Self, Disconnect> {
         let (sender, notices) = mpsc::channel(NOTICES);
         let options = options(broker, addr, sender, Arc::clone(metrics))?;
         // What the library names "connect" ends with the answer to a ping: the login was taken.
@@ -99,20 +100,20 @@ impl Connect for Wire {
         let mut dialling = JoinSet::new();
         dialling.spawn(async move { options.connect(address).await });
         let Some(Ok(connected)) = dialling.join_next().await else {
-            return Err(End::NOT_NATS);
+            return Err(reason::NOT_NATS);
         };
         let client = connected.map_err(refused)?;
         // The pool that the library would come back to. It dials once, finds nobody, and ends everything it has open.
         let forgotten = client.set_server_pool(NOWHERE).await;
-        forgotten.map_err(|_gone| End::LOST)?;
+        forgotten.map_err(|_gone| reason::LOST)?;
         let info = client.server_info();
         if !info.headers {
-            return Err(End::NO_HEADERS);
+            return Err(reason::NO_HEADERS);
         }
         let facts = Facts::new(info);
         let echo_subject = client.new_inbox();
         let echo = client.subscribe(echo_subject.clone()).await;
-        let echo = echo.map_err(|_gone| End::LOST)?;
+        let echo = echo.map_err(|_gone| reason::LOST)?;
         let mut wire = Self {
             line: Line::new(client, &echo_subject, broker),
             watch: Watch {
@@ -133,13 +134,13 @@ impl Connect for Wire {
 
 impl Wire {
     /// A round trip, which also shows whether the server lets us have answers at all.
-    async fn greet(&mut self, metrics: &BrokerMetrics) -> Result<(), End> {
+    async fn greet(&mut self, metrics: &BrokerMetrics) -> Result<(), Disconnect> {
         let begun = Instant::now();
-        self.line.ask_echo().await.map_err(|_gone| End::LOST)?;
+        self.line.ask_echo().await.map_err(|_gone| reason::LOST)?;
         loop {
             match self.watch.next().await {
                 Heard::Echo => {
-                    metrics.answered(begun.elapsed());
+                    metrics.status.set_rtt(begun.elapsed());
                     return Ok(());
                 }
                 // Refused after the subscription was judged: all there is to hear was heard.
@@ -152,7 +153,7 @@ impl Wire {
                     return Ok(());
                 }
                 Heard::Notice(notice) => debug!(?notice, "server notice during connect"),
-                Heard::Ended => return Err(End::LOST),
+                Heard::Ended => return Err(reason::LOST),
             }
         }
     }
@@ -160,10 +161,10 @@ impl Wire {
 
 fn options(
     broker: &Broker,
-    addr: &BrokerAddr,
+    addr: &BrokerUrl,
     notices: mpsc::Sender<Notice>,
     metrics: Arc<BrokerMetrics>,
-) -> Result<ConnectOptions, SecretError> {
+) -> Result<ConnectOptions, Disconnect> {
     let hear = move |event: Event| {
         let notice = match event {
             Event::LameDuckMode => Some(Notice::LameDuck),
@@ -174,16 +175,16 @@ fn options(
         if let Some(notice) = notice
             && notices.try_send(notice).is_err()
         {
-            metrics.notices_lost.add(1);
+            metrics.notices_lost.inc();
         }
         ready(())
     };
     let mut options = ConnectOptions::new()
         .name("weida-gateway")
         .connection_timeout(broker.connect_timeout)
-        .request_timeout(Some(broker.answer_timeout))
-        .ping_interval(broker.ping_interval)
-        .custom_inbox_prefix(&broker.inbox_prefix)
+        .request_timeout(Some(broker.nats.answer_timeout.get()))
+        .ping_interval(broker.nats.ping_interval.get())
+        .custom_inbox_prefix(&broker.nats.inbox_prefix)
         .subscription_capacity(READER_MESSAGES)
         .client_capacity(WRITER_MESSAGES)
         // Our own words cannot break a line, and names are spelled before they come here.
@@ -202,53 +203,56 @@ fn options(
             }))
         })
         .event_callback(hear);
-    if broker.tls_first {
+    if broker.nats.tls_first {
         options = options.tls_first();
     }
-    let tls = &broker.tls;
-    if addr.tls || broker.tls_first || tls.ca_file.is_some() || tls.cert_file.is_some() {
-        options = options.tls_client_config(client_config(tls)?);
+    if addr.tls || broker.nats.tls_first {
+        let config = client_config_with_server_name(broker.tls.as_ref());
+        let config = config.map_err(|error| reason::BAD_FILE.with_detail(error))?;
+        options = options.tls_client_config(config);
     }
-    Ok(match &broker.auth {
-        Auth::None => options,
-        Auth::Password { user, password } => {
-            options.user_and_password(user.to_string(), password.read()?.to_string())
+    Ok(match &broker.login {
+        Login::None => options,
+        Login::Password { user, password } => {
+            options.user_and_password(user.clone(), password.read()?.expose().to_owned())
         }
-        Auth::Token(token) => options.token(token.read()?.to_string()),
-        Auth::Nkey(seed) => options.nkey(seed.read()?.trim().to_owned()),
-        Auth::Credentials(file) => {
+        Login::Token(token) => options.token(token.read()?.expose().to_owned()),
+        Login::Nkey(seed) => options.nkey(seed.read()?.expose().trim().to_owned()),
+        Login::Credentials(file) => {
             let text = file.read()?;
-            warn_of_end(&broker.name, &text);
-            options
-                .credentials(&text)
-                .map_err(SecretError::Credentials)?
+            warn_if_expiring(&broker.name, text.expose());
+            let options = options.credentials(text.expose());
+            options.map_err(|error| reason::BAD_SEED.with_detail(error))?
         }
     })
 }
 
-fn refused(error: async_nats::ConnectError) -> End {
+fn refused(error: async_nats::ConnectError) -> Disconnect {
     let detail = std::error::Error::source(&error).map_or_else(String::new, ToString::to_string);
     let says = |word| detail.to_ascii_lowercase().contains(word);
     let end = match error.kind() {
-        ConnectErrorKind::AuthorizationViolation => End::BAD_LOGIN,
-        ConnectErrorKind::Authentication => End::BAD_SEED,
-        ConnectErrorKind::Tls => End::TLS,
-        ConnectErrorKind::Dns => {
-            End::new(Ended::Unreachable, "cannot resolve the server's host name")
-        }
-        ConnectErrorKind::TimedOut => End::new(
-            Ended::Unreachable,
-            "the server did not respond within connect_timeout",
+        ConnectErrorKind::AuthorizationViolation => reason::BAD_LOGIN,
+        ConnectErrorKind::Authentication => reason::BAD_SEED,
+        ConnectErrorKind::Tls => reason::TLS,
+        ConnectErrorKind::Dns => Disconnect::new(
+            DisconnectKind::Unreachable,
+            "cannot resolve the server's host name",
         ),
+        ConnectErrorKind::TimedOut => Disconnect::TIMED_OUT,
         ConnectErrorKind::Io if says("authentication") => {
             // `User Authentication Expired` and its like come as text.
-            End::BAD_LOGIN
+            reason::BAD_LOGIN
         }
-        ConnectErrorKind::Io if says("certificate") || says("tls") => End::TLS,
-        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => End::UNREACHABLE,
-        ConnectErrorKind::ServerParse => End::broken(Ended::Unreachable, "invalid server address"),
+        ConnectErrorKind::Io if says("certificate") || says("tls") => reason::TLS,
+        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => reason::UNREACHABLE,
+        ConnectErrorKind::ServerParse => {
+            Disconnect::new(DisconnectKind::Unreachable, "invalid server address").broken()
+        }
     };
-    end.saying(&detail)
+    match detail.is_empty() {
+        true => end,
+        false => end.with_detail(detail),
+    }
 }
 
 /// What a connection says beside the messages of its readers.

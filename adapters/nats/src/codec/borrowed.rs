@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 
-use super::decoder::END;
+use super::END;
 use super::error::Violation;
 use super::headers::Headers;
-use super::limits::Limits;
+use super::limits::{MAX_LINE_BYTES, MAX_PAYLOAD_BYTES};
 use super::words::Subject;
 
 /// A `MSG` or `HMSG` operation that borrows from the read buffer.
@@ -15,6 +15,8 @@ use super::words::Subject;
 pub struct MessageRef<'a> {
     /// The subject that the message was published to.
     pub subject: &'a [u8],
+    /// The subscription ID. See [`sid`](Self::sid).
+    pub sid: &'a [u8],
     /// The reply subject.
     pub reply: Option<&'a [u8]>,
     /// The header block, for [`HeaderBlock::parse`](super::HeaderBlock::parse). Empty for `MSG`.
@@ -30,14 +32,20 @@ impl<'a> MessageRef<'a> {
         src.starts_with(b"MSG ") || src.starts_with(b"HMSG ")
     }
 
+    /// Returns the subscription ID, if it is a number.
+    #[must_use]
+    pub fn sid(&self) -> Option<usize> {
+        number(Some(self.sid)).ok()
+    }
+
     /// Parses the message at the start of `src` and returns it with its encoded length. Returns
     /// `None` if it is incomplete.
     ///
     /// # Errors
     ///
     /// Returns the [`Violation`] that ends the connection.
-    pub fn parse(src: &'a [u8], limits: &Limits) -> Result<Option<(Self, usize)>, Violation> {
-        let max_bytes = limits.max_line_bytes;
+    pub fn parse(src: &'a [u8]) -> Result<Option<(Self, usize)>, Violation> {
+        let max_bytes = MAX_LINE_BYTES;
         let line_end = memchr::memchr(b'\n', src);
         if line_end.unwrap_or(src.len()) > max_bytes.saturating_add(1) {
             return Err(Violation::LineTooLong { max_bytes });
@@ -59,15 +67,15 @@ impl<'a> MessageRef<'a> {
             true => number(words.next_back())?,
             false => 0,
         };
-        let (Some(subject), Some(_sid), reply, None) =
+        let (Some(subject), Some(sid), reply, None) =
             (words.next(), words.next(), words.next(), words.next())
         else {
             return Err(Violation::Arguments);
         };
-        if total > limits.max_payload_bytes {
+        if total > MAX_PAYLOAD_BYTES {
             return Err(Violation::PayloadTooLarge {
                 got_bytes: total,
-                max_bytes: limits.max_payload_bytes,
+                max_bytes: MAX_PAYLOAD_BYTES,
             });
         }
         let Some((body, rest)) = body.split_at_checked(total.saturating_add(END.len())) else {
@@ -79,6 +87,7 @@ impl<'a> MessageRef<'a> {
             .ok_or(Violation::HeaderPastEnd)?;
         let message = Self {
             subject,
+            sid,
             reply,
             headers,
             payload,
@@ -150,25 +159,25 @@ mod tests {
 
     use super::*;
 
-    fn parse(src: &[u8]) -> Result<Option<(MessageRef<'_>, usize)>, Violation> {
-        MessageRef::parse(src, &Limits::default())
-    }
-
     #[test]
     fn message_is_parsed_once_it_is_complete() {
         let wire = b"HMSG a.\xe4 7 in.1 12 14\r\nNATS/1.0\r\n\r\nhi\r\n";
         for end in 0..wire.len() {
-            assert_eq!(parse(wire.split_at(end).0), Ok(None), "{end}");
+            assert_eq!(MessageRef::parse(wire.split_at(end).0), Ok(None), "{end}");
         }
         let message = MessageRef {
             subject: b"a.\xe4",
+            sid: b"7",
             reply: Some(b"in.1"),
             headers: b"NATS/1.0\r\n\r\n",
             payload: b"hi",
         };
         let followed = [&wire[..], b"PING\r\n"].concat();
-        assert_eq!(parse(&followed), Ok(Some((message, wire.len()))));
-        let (plain, _) = parse(b"MSG a 1  0\r\n\r\n").unwrap().unwrap();
+        assert_eq!(
+            MessageRef::parse(&followed),
+            Ok(Some((message, wire.len())))
+        );
+        let (plain, _) = MessageRef::parse(b"MSG a 1  0\r\n\r\n").unwrap().unwrap();
         assert_eq!((plain.reply, plain.payload), (None, &b""[..]));
     }
 
@@ -182,7 +191,7 @@ mod tests {
             (b"MSG a 1 1\r\nhi\r\n", Violation::PayloadEnd),
             (b"HMSG a 1 3 2\r\nhi\r\n", Violation::HeaderPastEnd),
         ] {
-            assert_eq!(parse(wire), Err(violation), "{wire:?}");
+            assert_eq!(MessageRef::parse(wire), Err(violation), "{wire:?}");
         }
     }
 
@@ -207,7 +216,7 @@ mod tests {
     proptest! {
         #[test]
         fn parser_stays_within_its_input(text in "H?MSG ([a0-9] ?){0,6}\r\n[a\r\n]{0,12}") {
-            if let Ok(Some((_, length))) = parse(text.as_bytes()) {
+            if let Ok(Some((_, length))) = MessageRef::parse(text.as_bytes()) {
                 prop_assert!(text.get(..length).is_some_and(|used| used.ends_with("\r\n")));
             }
         }

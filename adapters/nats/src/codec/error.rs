@@ -16,9 +16,6 @@ pub enum Violation {
     /// Too many or too few words, or a number that is none.
     #[error("invalid arguments for the operation")]
     Arguments,
-    /// A word that is no text, or holds what no subject can hold.
-    #[error("invalid token in control line")]
-    BadWord,
     /// More payload than is taken.
     #[error("message of {got_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     PayloadTooLarge {
@@ -33,21 +30,6 @@ pub enum Violation {
     /// No line end behind a payload: the two sides have lost each other.
     #[error("missing CRLF after the payload")]
     PayloadEnd,
-}
-
-impl Violation {
-    /// What a server says in `-ERR` before it closes the connection.
-    #[must_use]
-    pub const fn err_text(&self) -> &'static str {
-        match self {
-            Self::LineTooLong { .. } => "Maximum Control Line Exceeded",
-            Self::PayloadTooLarge { .. } => "Maximum Payload Violation",
-            Self::BadWord => "Invalid Subject",
-            Self::UnknownOperation | Self::Arguments | Self::HeaderPastEnd | Self::PayloadEnd => {
-                "Unknown Protocol Operation"
-            }
-        }
-    }
 }
 
 /// A header block that cannot be used. It costs its message and nothing more.

@@ -1,17 +1,21 @@
-//! Bodies of the fuzz targets: each takes any bytes and panics only when a law of the codec is broken.
+//! The bodies of the fuzz targets. Each accepts any bytes, and panics only on a bug in the codec.
 
-use bytes::BytesMut;
+use super::{ControlOp, HeaderBlock, MessageRef};
 
-use super::{ClientOp, Decoded, Decoder, HeaderBlock, Limits, Op, ServerOp};
-
-/// Any bytes as what a client says: whatever decodes is written and decodes to the same again.
-pub fn nats_client_ops(data: &[u8]) {
-    roundtrip::<ClientOp>(data);
-}
-
-/// Any bytes as what a server says.
-pub fn nats_server_ops(data: &[u8]) {
-    roundtrip::<ServerOp>(data);
+/// Parses `data` as a server's operations. Each must end at a line break, and need all its bytes.
+pub fn nats_server_ops(mut data: &[u8]) {
+    let length = |src: &[u8]| match MessageRef::is_at_start_of(src) {
+        true => MessageRef::parse(src).map(|parsed| parsed.map(|(_, length)| length)),
+        false => ControlOp::parse(src).map(|parsed| parsed.map(|(_, length)| length)),
+    };
+    while let Ok(Some(parsed)) = length(data) {
+        let (op, rest) = data.split_at(parsed);
+        let truncated = op
+            .strip_suffix(b"\n")
+            .expect("an operation ends with a line break");
+        assert_eq!(length(truncated), Ok(None));
+        data = rest;
+    }
 }
 
 /// Any bytes as a header block: whatever is read is written and read the same again.
@@ -23,23 +27,3 @@ pub fn nats_headers(data: &[u8]) {
     assert_eq!(again.headers, read.headers, "reads the same again");
     assert_eq!((again.unreadable, again.status), (0, None));
 }
-
-fn roundtrip<O: Op + Clone + PartialEq + std::fmt::Debug>(data: &[u8]) {
-    let mut decoder = Decoder::<O>::new(LIMITS);
-    let mut buffer = BytesMut::from(data);
-    while let Ok(Decoded::Op(op)) = decoder.decode(&mut buffer) {
-        let mut wire = BytesMut::new();
-        op.encode(&mut wire);
-        let again = Decoder::<O>::new(Limits::default()).decode(&mut wire);
-        assert_eq!(again, Ok(Decoded::Op(op)), "reads the same again");
-        assert!(wire.is_empty(), "one operation is one operation");
-    }
-    assert!(buffer.len() <= data.len(), "a decoder only takes away");
-}
-
-const LIMITS: Limits = Limits {
-    // Bytes that are no text come back as three each.
-    max_line_bytes: 1024,
-    max_info_bytes: 4096,
-    max_payload_bytes: 65_536,
-};

@@ -1,19 +1,15 @@
-//! Bytes to operations of the NATS client protocol and back, for both ends of a connection.
+//! The client's side of the NATS protocol, without I/O.
 //!
-//! Floor 1: total, bounded and pure. Nothing here knows a clock, a socket, a task or a route.
-//!
-//! | File | Holds |
+//! | File | Contents |
 //! | --- | --- |
-//! | [`decoder`](Decoder) | the incremental decoder: an operation, "need more", or a [`Violation`] |
-//! | `client`, `server` | what a client says ([`ClientOp`]), what a server says ([`ServerOp`]) |
-//! | `borrowed` | [`MessageRef`], [`PublishRef`]: messages without allocation |
-//! | `words` | [`Subject`], [`QueueGroup`], [`Sid`]: text that cannot break a line |
-//! | `subject` | wildcards: what matches what, and what overlaps |
+//! | `borrowed` | [`MessageRef`] and [`PublishRef`]: messages without allocation |
+//! | `control` | [`ClientOp`] and [`ControlOp`]: the operations without a payload |
+//! | `words` | [`Subject`] and [`QueueGroup`]: text that cannot break a line |
+//! | `subject` | wildcard matching |
 //! | `headers` | [`Headers`], the block in front of a payload |
-//! | `error`, `limits` | what the names say |
 //!
-//! A header block travels as raw bytes until somebody asks for it, so a block that is malformed costs one message and not
-//! the connection.
+//! A header block is parsed separately from its message, so a malformed block costs one message and
+//! not the connection.
 
 #![warn(
     clippy::indexing_slicing,
@@ -22,25 +18,21 @@
 )]
 
 mod borrowed;
-mod client;
-mod decoder;
+mod control;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod headers;
 mod limits;
-mod line;
-mod server;
 mod subject;
 mod words;
 
 pub use self::borrowed::{MessageRef, PublishRef};
-pub use self::client::{ClientOp, Publish};
-pub use self::decoder::{Decoded, Decoder, Op};
+pub use self::control::{ClientOp, ControlOp};
 pub use self::error::{BadHeaders, BadWord, Violation};
 pub use self::headers::{HeaderBlock, Headers, Status};
-pub use self::limits::Limits;
-pub use self::line::Json;
-pub use self::server::{Message, ServerOp};
-pub use self::subject::{is_filter, is_literal, matches, overlap};
-pub use self::words::{QueueGroup, Sid, Subject};
+pub use self::subject::{covers, is_filter, is_literal, matches, overlap};
+pub use self::words::{QueueGroup, Subject};
+
+/// The end of a line or a payload.
+const END: &[u8] = b"\r\n";

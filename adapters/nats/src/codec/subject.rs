@@ -47,6 +47,19 @@ pub fn matches(filter: &str, subject: &str) -> bool {
     }
 }
 
+/// Returns whether `outer` matches every subject that `inner` matches.
+#[must_use]
+pub fn covers(outer: &str, inner: &str) -> bool {
+    let (mut outer, mut inner) = (outer.split('.'), inner.split('.'));
+    loop {
+        match (outer.next(), inner.next()) {
+            (Some(">"), Some(_)) | (None, None) => return true,
+            (Some(wide), Some(narrow)) if wide == narrow || (wide == "*" && narrow != ">") => {}
+            _ => return false,
+        }
+    }
+}
+
 /// Whether some subject is matched by both.
 #[must_use]
 pub fn overlap(one: &str, other: &str) -> bool {
@@ -120,6 +133,9 @@ mod tests {
             prop_assume!(is_filter(&one) && is_filter(&other));
             if matches(&one, &subject) && matches(&other, &subject) {
                 prop_assert!(overlap(&one, &other));
+            }
+            if covers(&one, &other) && matches(&other, &subject) {
+                prop_assert!(matches(&one, &subject));
             }
         }
     }

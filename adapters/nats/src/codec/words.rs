@@ -91,11 +91,6 @@ word! {
     QueueGroup
 }
 
-word! {
-    /// What a client calls one of its subscriptions. A claim: it means something on one connection only.
-    Sid
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ mod props;
 mod vectors;
 
 use bytes::BytesMut;
-use weida_nats::codec::{Decoded, Decoder, Limits, Op, Violation};
+use weida_testkit::nats_wire::{Decoded, Decoder, Limits, Op, Violation};
 
 /// The first operation of a connection.
 fn decode<O: Op>(bytes: &[u8]) -> Result<Decoded<O>, Violation> {

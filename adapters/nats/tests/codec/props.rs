@@ -6,17 +6,17 @@ use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use weida_nats::codec::{
-    ClientOp, Decoded, Decoder, Headers, Limits, Message, Op, Publish, QueueGroup, ServerOp, Sid,
-    Subject, fuzzing,
+use weida_nats::codec::{ControlOp, Headers, MessageRef, fuzzing};
+use weida_testkit::nats_wire::{
+    ClientOp, Decoded, Decoder, Limits, Message, Op, Publish, ServerOp, assert_round_trips,
 };
 
-fn subject() -> impl Strategy<Value = Subject> {
-    "[a-zA-Z0-9$_.*>\u{e4}-]{1,40}".prop_map(|text| Subject::parse(&text).unwrap())
+fn subject() -> impl Strategy<Value = String> {
+    "[a-zA-Z0-9$_.*>\u{e4}-]{1,40}"
 }
 
-fn sid() -> impl Strategy<Value = Sid> {
-    "[0-9]{1,9}".prop_map(|text| Sid::parse(&text).unwrap())
+fn sid() -> impl Strategy<Value = String> {
+    "[0-9]{1,9}"
 }
 
 fn headers() -> impl Strategy<Value = Option<Bytes>> {
@@ -47,7 +47,7 @@ fn client_op() -> impl Strategy<Value = ClientOp> {
         (subject(), option::of("[a-z]{1,9}"), sid()).prop_map(|(subject, queue, sid)| {
             ClientOp::Subscribe {
                 subject,
-                queue: queue.map(|group| QueueGroup::parse(&group).unwrap()),
+                queue,
                 sid,
             }
         }),
@@ -78,6 +78,7 @@ fn server_op() -> impl Strategy<Value = ServerOp> {
             )),
         "[a-zA-Z \"]{0,30}[a-z]".prop_map(|text| ServerOp::Error(text.trim().into())),
         Just(ServerOp::Ping),
+        Just(ServerOp::Pong),
         Just(ServerOp::Ok),
     ]
 }
@@ -119,6 +120,30 @@ proptest! {
         prop_assert_eq!(read_in_pieces::<ServerOp>(&encode_all(&answers), &cuts), answers);
     }
 
+    #[test]
+    fn adapter_parses_what_a_server_encodes(op in server_op()) {
+        let wire = encode_all(std::slice::from_ref(&op));
+        let expected = match op {
+            ServerOp::Message(sent) => {
+                let expected = MessageRef {
+                    subject: sent.subject.as_bytes(),
+                    sid: sent.sid.as_bytes(),
+                    reply: sent.reply.as_deref().map(str::as_bytes),
+                    headers: sent.headers.as_deref().unwrap_or_default(),
+                    payload: &sent.payload,
+                };
+                prop_assert_eq!(MessageRef::parse(&wire), Ok(Some((expected, wire.len()))));
+                return Ok(());
+            }
+            ServerOp::Info(ref json) => ControlOp::Info(json.as_bytes()),
+            ServerOp::Error(text) => ControlOp::Error(text),
+            ServerOp::Ping => ControlOp::Ping,
+            ServerOp::Pong => ControlOp::Pong,
+            ServerOp::Ok => ControlOp::Ok,
+        };
+        prop_assert_eq!(ControlOp::parse(&wire), Ok(Some((expected, wire.len()))));
+    }
+
     /// The laws that the fuzz targets check, on bytes near the protocol.
     #[test]
     fn any_bytes_are_survived(
@@ -131,7 +156,8 @@ proptest! {
         ], 0..12),
     ) {
         let data = data.concat();
-        fuzzing::nats_client_ops(&data);
+        assert_round_trips::<ClientOp>(&data);
+        assert_round_trips::<ServerOp>(&data);
         fuzzing::nats_server_ops(&data);
         fuzzing::nats_headers(&data);
     }

@@ -3,9 +3,8 @@
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
-use weida_nats::codec::{
-    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, QueueGroup, ServerOp, Sid,
-    Subject,
+use weida_testkit::nats_wire::{
+    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
 /// Decodes, encodes, every shorter prefix wants more, and what follows stays.
@@ -32,18 +31,10 @@ fn check_golden<O: Op + Clone + PartialEq + Debug>(wire: &str, op: &O) {
     }
 }
 
-fn subject(text: &str) -> Subject {
-    Subject::parse(text).unwrap()
-}
-
-fn sid(text: &str) -> Sid {
-    Sid::parse(text).unwrap()
-}
-
 fn publish(name: &str, reply: Option<&str>, headers: Option<&'static str>) -> ClientOp {
     ClientOp::Publish(Publish {
-        subject: subject(name),
-        reply: reply.map(subject),
+        subject: name.to_owned(),
+        reply: reply.map(str::to_owned),
         headers: headers.map(Bytes::from),
         payload: Bytes::from("hello"),
     })
@@ -74,14 +65,14 @@ fn nats_hpub() {
 #[test]
 fn nats_sub_and_unsub() {
     let subscribe = |queue: Option<&str>| ClientOp::Subscribe {
-        subject: subject("tele.>"),
-        queue: queue.map(|group| QueueGroup::parse(group).unwrap()),
-        sid: sid("7"),
+        subject: "tele.>".to_owned(),
+        queue: queue.map(str::to_owned),
+        sid: "7".to_owned(),
     };
     check_golden("SUB tele.> 7\r\n", &subscribe(None));
     check_golden("SUB tele.> gw 7\r\n", &subscribe(Some("gw")));
     let unsubscribe = |after| ClientOp::Unsubscribe {
-        sid: sid("7"),
+        sid: "7".to_owned(),
         after,
     };
     check_golden("UNSUB 7\r\n", &unsubscribe(None));
@@ -105,9 +96,9 @@ fn nats_connect_and_info_are_json_on_one_line() {
 fn nats_msg_and_hmsg() {
     let message = |reply: Option<&str>, headers: Option<&'static str>| {
         ServerOp::Message(Message {
-            subject: subject("a.b"),
-            sid: sid("7"),
-            reply: reply.map(subject),
+            subject: "a.b".to_owned(),
+            sid: "7".to_owned(),
+            reply: reply.map(str::to_owned),
             headers: headers.map(Bytes::from),
             payload: Bytes::new(),
         })
@@ -135,6 +126,33 @@ fn nats_ping_pong_ok_err() {
     check_golden("+OK\r\n", &ServerOp::Ok);
     let text = r#"Permissions Violation for Publish to "a.b""#;
     check_golden(&format!("-ERR '{text}'\r\n"), &ServerOp::Error(text.into()));
+}
+
+#[test]
+fn adapter_encodes_the_operations_of_a_client() {
+    use weida_nats::codec::ClientOp as Op;
+    let (subject, group) = (&"a.>".parse().unwrap(), "gw".parse().unwrap());
+    let subscribe = |queue| Op::Subscribe {
+        subject,
+        queue,
+        sid: 7,
+    };
+    let mut wire = BytesMut::new();
+    let ops = [
+        Op::Connect("{}"),
+        subscribe(None),
+        subscribe(Some(&group)),
+        Op::Unsubscribe { sid: 7 },
+        Op::Ping,
+        Op::Pong,
+    ];
+    for op in ops {
+        op.encode(&mut wire);
+    }
+    assert_eq!(
+        wire,
+        "CONNECT {}\r\nSUB a.> 7\r\nSUB a.> gw 7\r\nUNSUB 7\r\nPING\r\nPONG\r\n"
+    );
 }
 
 /// Servers read operations in any case, with any blanks between the words.

@@ -7,36 +7,25 @@
 
 mod server;
 mod streams;
+#[path = "../support/mod.rs"]
+mod support;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use weida_bridge::metrics::BROKER_DISCONNECTS;
 use weida_bridge::{
     AckOn, DeliveryClass, DropCause, Envelope, MemoryFabric, Outcome, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };
 use weida_nats::NATS;
-use weida_nats::client::{
-    Answers, Broker, BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin,
-    SubjectOrigin, Target,
-};
-use weida_nats::codec::{ClientOp, Json, ServerOp, Subject};
-use weida_nats::metrics::BrokerMetrics;
+use weida_nats::metrics::{LAME_DUCK, NO_REPLY_SUBJECT, SERVER_ERRORS, SLOW_CONSUMER};
 use weida_testkit::eventually;
+use weida_testkit::nats_wire::{ClientOp, Json, ServerOp};
 
 use server::{INFO, PATIENCE, Server};
-
-struct World {
-    /// Runs the routes.
-    _fabric: MemoryFabric,
-    metrics: Arc<BrokerMetrics>,
-    stop: CancellationToken,
-    tasks: JoinSet<()>,
-}
+use support::{RouteEnd, Running, Table, spec};
 
 fn route(id: &str, pattern: Pattern) -> Route {
     let space = match pattern {
@@ -55,12 +44,8 @@ fn route(id: &str, pattern: Pattern) -> Route {
     }
 }
 
-fn reads(id: &str, pattern: Pattern) -> BrokerSource {
-    BrokerSource {
-        route: route(id, pattern),
-        broker: "n".into(),
-        from: Origin::Subject(SubjectOrigin::new(Subject::parse("a.>").unwrap())),
-    }
+fn reads(id: &str, pattern: Pattern) -> RouteEnd {
+    RouteEnd::new(route(id, pattern), Table::new("subject = 'a.>'"))
 }
 
 fn envelope(topic: &str) -> Envelope {
@@ -68,52 +53,46 @@ fn envelope(topic: &str) -> Envelope {
     Envelope::new(topic, Bytes::from("x"), Instant::now())
 }
 
-impl World {
-    fn start(
-        server: &Server,
-        fabric: MemoryFabric,
-        sources: Vec<BrokerSource>,
-        sinks: Vec<BrokerSink>,
-    ) -> Self {
-        let mut broker = Broker::new("n", server.url().parse().unwrap());
-        broker.answer_timeout = Duration::from_secs(30);
-        Self::start_at(broker, fabric, sources, sinks)
-    }
+fn broker_of(server: &Server) -> Table {
+    Table::new(&format!("url = '{}'", server.url()))
+}
 
-    fn start_at(
-        broker: Broker,
-        fabric: MemoryFabric,
-        sources: Vec<BrokerSource>,
-        sinks: Vec<BrokerSink>,
-    ) -> Self {
-        let config = ConnectorConfig {
-            brokers: vec![broker],
-            sources,
-            sinks,
-            drain_timeout: Duration::from_secs(1),
-        };
-        let connector = NatsConnector::new(config, Arc::new(fabric.clone())).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
-        let stop = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let stopped = stop.clone();
-        tasks.spawn(async move { connector.run(stopped).await.unwrap() });
-        Self {
-            _fabric: fabric,
-            metrics,
-            stop,
-            tasks,
-        }
-    }
+fn start(
+    server: &Server,
+    fabric: &MemoryFabric,
+    sources: Vec<RouteEnd>,
+    sinks: Vec<RouteEnd>,
+) -> Running {
+    let broker = broker_of(server).with("nats.answer_timeout = '30s'");
+    Running::start(
+        &spec(&broker, sources, sinks, Duration::from_secs(1)),
+        fabric,
+    )
+}
 
-    async fn stop(mut self) {
-        self.stop.cancel();
-        timeout(PATIENCE, self.tasks.join_next())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+/// The server delivers a message once for each subscription that matches it.
+#[tokio::test]
+async fn message_that_matches_two_subjects_crosses_once() {
+    let server = Server::bind().await;
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']");
+    let source = RouteEnd::new(route("in", Pattern::Push), from);
+    let world = start(&server, &fabric, vec![source], Vec::new());
+    let mut peer = server.accept(INFO).await;
+    let ClientOp::Subscribe { sid: first, .. } = peer.next().await else {
+        panic!("expected a subscription");
+    };
+    let second = peer.subscribed("a.b.*").await;
+    for (subject, sid) in [("a.b.c", &second), ("a.b.c", &first), ("a.b.d", &second)] {
+        peer.write(&server::message(subject, sid, None, b"x")).await;
     }
+    let _serves = peer.serve_in_background();
+    for subject in ["a.b.c", "a.b.d"] {
+        let received = timeout(PATIENCE, probe.next()).await.unwrap();
+        assert_eq!(received.topic.as_str(), subject);
+    }
+    world.stop().await;
 }
 
 /// A message that comes in pieces, one whose INFO lists the world, and words of the server in between.
@@ -122,9 +101,9 @@ async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let world = World::start(
+    let world = start(
         &server,
-        fabric,
+        &fabric,
         vec![reads("in", Pattern::Push)],
         Vec::new(),
     );
@@ -149,9 +128,9 @@ async fn nats_19_n25_whatever_a_server_says_messages_go_on() {
         timeout(PATIENCE, probe.next()).await.unwrap().payload,
         "hello"
     );
-    assert!(eventually(|| world.metrics.server_errors.get() == 1, PATIENCE).await);
+    assert!(eventually(|| world.count(&SERVER_ERRORS) == 1, PATIENCE).await);
     peer.say(&ServerOp::Info(info)).await;
-    assert!(eventually(|| world.metrics.lame_duck.get() == 1, PATIENCE).await);
+    assert!(eventually(|| world.count(&LAME_DUCK) == 1, PATIENCE).await);
     world.stop().await;
 }
 
@@ -164,7 +143,7 @@ async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.stall();
     let source = reads("in", Pattern::Push);
-    let world = World::start(&server, fabric, vec![source], Vec::new());
+    let world = start(&server, &fabric, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let sid = peer.subscribed("a.>").await;
     let one = server::message("a.b", &sid, None, b"x");
@@ -178,7 +157,7 @@ async fn nats_19_n02_a_burst_is_accounted_for_to_the_last_message() {
     );
     probe.resume();
     assert!(eventually(|| probe.seen() == 8192, PATIENCE).await);
-    assert_eq!(world.metrics.slow_consumer.get(), lost());
+    assert_eq!(world.count(&SLOW_CONSUMER), lost());
     world.stop().await;
 }
 
@@ -188,9 +167,9 @@ async fn nats_10_a_single_server_is_used_to_its_end() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let world = World::start(
+    let world = start(
         &server,
-        fabric,
+        &fabric,
         vec![reads("in", Pattern::Push)],
         Vec::new(),
     );
@@ -198,7 +177,7 @@ async fn nats_10_a_single_server_is_used_to_its_end() {
     let sid = peer.subscribed("a.>").await;
     let info = Json::new(INFO.replace('}', r#","ldm":true}"#)).unwrap();
     peer.say(&ServerOp::Info(info)).await;
-    assert!(eventually(|| world.metrics.lame_duck.get() == 1, PATIENCE).await);
+    assert!(eventually(|| world.count(&LAME_DUCK) == 1, PATIENCE).await);
     peer.write(&server::message("a.b", &sid, None, b"still"))
         .await;
     assert_eq!(
@@ -217,9 +196,9 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Refused(weida_bridge::Refusal::Rejected));
-    let world = World::start(
+    let world = start(
         &server,
-        fabric,
+        &fabric,
         vec![reads("in", Pattern::Request)],
         Vec::new(),
     );
@@ -240,7 +219,7 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
         "_INBOX.x",
         "the first thing that is said"
     );
-    assert_eq!((probe.seen(), world.metrics.no_reply_subject.get()), (1, 3));
+    assert_eq!((probe.seen(), world.count(&NO_REPLY_SUBJECT)), (1, 3));
     world.stop().await;
 }
 
@@ -251,9 +230,9 @@ async fn nats_13_an_answer_that_comes_during_a_cut_is_given_after_it() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Reply(Box::default()));
     probe.hold();
-    let world = World::start(
+    let world = start(
         &server,
-        fabric,
+        &fabric,
         vec![reads("in", Pattern::Request)],
         Vec::new(),
     );
@@ -263,7 +242,7 @@ async fn nats_13_an_answer_that_comes_during_a_cut_is_given_after_it() {
         .await;
     assert!(eventually(|| probe.held() == 1, PATIENCE).await);
     drop(peer);
-    let lost = || world.metrics.ended(weida_nats::metrics::Ended::Lost).get() == 1;
+    let lost = || world.count_with(&BROKER_DISCONNECTS, &[("reason", "lost")]) == 1;
     assert!(eventually(lost, PATIENCE).await);
     probe.release_all();
     let answer = server.accept(INFO).await.published().await;
@@ -277,12 +256,8 @@ async fn nats_13_a_cut_ends_every_pending_request_at_once() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sink = BrokerSink::new(
-        route("out", Pattern::Reply),
-        "n",
-        Target::Ask(Answers::First),
-    );
-    let world = World::start(&server, fabric, Vec::new(), vec![sink]);
+    let sink = RouteEnd::new(route("out", Pattern::Reply), Table::new("reply = 'first'"));
+    let world = start(&server, &fabric, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let far = Instant::now() + Duration::from_secs(60);
     let settled = out.request(envelope("who"), far);
@@ -310,7 +285,7 @@ async fn nats_14_a_first_line_that_is_no_greeting_ends_one_dial() {
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", Outcome::Receipt);
     let source = reads("in", Pattern::Push);
-    let world = World::start(&server, fabric, vec![source], Vec::new());
+    let world = start(&server, &fabric, vec![source], Vec::new());
     for line in [&b"-ERR\r\n"[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
         server.say_and_leave(line).await;
     }
@@ -325,8 +300,8 @@ async fn nats_18_3_a_message_is_reported_when_the_server_has_read_it() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sink = BrokerSink::new(route("out", Pattern::Pull), "n", Target::Subject);
-    let world = World::start(&server, fabric, Vec::new(), vec![sink]);
+    let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
+    let world = start(&server, &fabric, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let settled = out.push(envelope("a"));
     while !matches!(peer.next().await, ClientOp::Publish(got) if got.subject.as_str() == "a") {}
@@ -349,8 +324,8 @@ async fn denied_publish_fails_alone() {
     let server = Server::bind().await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sink = BrokerSink::new(route("out", Pattern::Pull), "n", Target::Subject);
-    let world = World::start(&server, fabric, Vec::new(), vec![sink]);
+    let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
+    let world = start(&server, &fabric, Vec::new(), vec![sink]);
     let outcomes = ["a", "b", "a"].map(|subject| out.push(envelope(subject)));
     let mut peer = server.accept(INFO).await;
     peer.published().await;

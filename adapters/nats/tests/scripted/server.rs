@@ -7,11 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_nats::codec::{
-    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp, Sid, Subject,
+use weida_testkit::nats_wire::{
+    ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) use crate::support::PATIENCE;
+
 pub(crate) const INFO: &str =
     r#"{"server_id":"S","version":"2.9.10","max_payload":1048576,"headers":true}"#;
 
@@ -54,7 +55,7 @@ pub(crate) struct Peer {
     decoder: Decoder<ClientOp>,
     read: BytesMut,
     /// The first subscription to an inbox, where async-nats writes to itself.
-    inbox: Option<(Subject, Sid)>,
+    inbox: Option<(String, String)>,
 }
 
 impl Peer {
@@ -131,7 +132,7 @@ impl Peer {
     }
 
     /// Waits for a subscription.
-    pub(crate) async fn subscribed(&mut self, wanted: &str) -> Sid {
+    pub(crate) async fn subscribed(&mut self, wanted: &str) -> String {
         let sid = loop {
             if let ClientOp::Subscribe { subject, sid, .. } = self.next().await
                 && subject.as_str() == wanted
@@ -158,12 +159,12 @@ impl Peer {
 }
 
 /// A message of a subscription, as it is written.
-pub(crate) fn message(subject: &str, sid: &Sid, reply: Option<&str>, payload: &[u8]) -> BytesMut {
+pub(crate) fn message(subject: &str, sid: &str, reply: Option<&str>, payload: &[u8]) -> BytesMut {
     let mut wire = BytesMut::new();
     let message = Message {
-        subject: Subject::parse(subject).unwrap(),
-        sid: sid.clone(),
-        reply: reply.map(|reply| Subject::parse(reply).unwrap()),
+        subject: subject.to_owned(),
+        sid: sid.to_owned(),
+        reply: reply.map(str::to_owned),
         headers: None,
         payload: Bytes::copy_from_slice(payload),
     };

@@ -5,12 +5,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{AckOn, DeliveryClass, Fabric, MemoryFabric, Pattern, Route, SourceHandle};
-use weida_nats::client::{Broker, BrokerSink, StreamTarget, Target};
-use weida_nats::codec::{HeaderBlock, Publish, ServerOp};
+use weida_nats::codec::HeaderBlock;
+use weida_testkit::nats_wire::{Publish, ServerOp};
+
 use weida_testkit::eventually;
 
 use crate::server::{INFO, PATIENCE, Peer, Server};
-use crate::{World, envelope, route};
+use crate::support::{RouteEnd, Running, Table, spec};
+use crate::{broker_of, envelope, route};
 
 const STORED: &str = r#"{"stream":"S","seq":1}"#;
 const FULL: &str =
@@ -25,8 +27,8 @@ const SHORT: Duration = Duration::from_millis(100);
 fn start(
     server: &Server,
     subjects: &[&str],
-    change: impl FnOnce(&mut Broker),
-) -> (World, MemoryFabric, SourceHandle) {
+    broker_keys: &str,
+) -> (Running, MemoryFabric, SourceHandle) {
     let fabric = MemoryFabric::new();
     fabric.add_route("out", RouteSettings::default());
     fabric.keep_letters();
@@ -41,15 +43,14 @@ fn start(
         ack_on: AckOn::Accepted,
         ..route("out", Pattern::Pull)
     };
-    let target = StreamTarget {
-        stream: Some("S".into()),
-        ..StreamTarget::default()
-    };
-    let sinks = vec![BrokerSink::new(route, "n", Target::Stream(target))];
-    let mut broker = Broker::new("n", server.url().parse().unwrap());
-    broker.reconnect.max = broker.reconnect.min;
-    change(&mut broker);
-    let world = World::start_at(broker, fabric.clone(), Vec::new(), sinks);
+    let sinks = vec![RouteEnd::new(route, Table::new("expect_stream = 'S'"))];
+    let broker = broker_of(server)
+        .with("reconnect.max = '200ms'")
+        .with(broker_keys);
+    let world = Running::start(
+        &spec(&broker, Vec::new(), sinks, Duration::from_secs(1)),
+        &fabric,
+    );
     (world, fabric, source)
 }
 
@@ -82,7 +83,7 @@ async fn all_delivered(fabric: &MemoryFabric, messages: u64) {
 #[tokio::test]
 async fn messages_of_one_key_are_pipelined() {
     let server = Server::bind().await;
-    let (world, fabric, mut source) = start(&server, &["a"; 100], |_| {});
+    let (world, fabric, mut source) = start(&server, &["a"; 100], "");
     source.acks(&mut Vec::new()).await;
     let mut peer = server.accept(INFO).await;
     let mut unanswered = Vec::new();
@@ -101,7 +102,7 @@ async fn messages_of_one_key_are_pipelined() {
 #[tokio::test]
 async fn message_refused_by_a_full_stream_is_not_overtaken() {
     let server = Server::bind().await;
-    let (world, fabric, mut source) = start(&server, &["a", "a", "b"], |_| {});
+    let (world, fabric, mut source) = start(&server, &["a", "a", "b"], "");
     source.acks(&mut Vec::new()).await;
     let mut peer = server.accept(INFO).await;
     let first = next(&mut peer, NO_ROOM).await;
@@ -122,8 +123,7 @@ async fn message_refused_by_a_full_stream_is_not_overtaken() {
 #[tokio::test]
 async fn unanswered_publish_is_resent_with_the_same_id() {
     let server = Server::bind().await;
-    let (world, fabric, mut source) =
-        start(&server, &["a"], |broker| broker.answer_timeout = SHORT * 5);
+    let (world, fabric, mut source) = start(&server, &["a"], "nats.answer_timeout = '500ms'");
     source.acks(&mut Vec::new()).await;
     let mut peer = server.accept(INFO).await;
     let mut last = next(&mut peer, UNLIMITED).await;
@@ -140,7 +140,7 @@ async fn unanswered_publish_is_resent_with_the_same_id() {
 #[tokio::test]
 async fn hanging_server_gets_one_copy_per_connection_and_poisons_nothing() {
     let server = Server::bind().await;
-    let (world, fabric, mut source) = start(&server, &["a"], |broker| broker.ping_interval = SHORT);
+    let (world, fabric, mut source) = start(&server, &["a"], "nats.ping_interval = '100ms'");
     source.acks(&mut Vec::new()).await;
     for _ in 0..5 {
         let mut peer = server.accept(INFO).await;
@@ -158,7 +158,7 @@ async fn hanging_server_gets_one_copy_per_connection_and_poisons_nothing() {
 #[tokio::test]
 async fn restarted_server_gets_the_unanswered_messages_in_order() {
     let server = Server::bind().await;
-    let (world, fabric, mut source) = start(&server, &["a"; 4], |_| {});
+    let (world, fabric, mut source) = start(&server, &["a"; 4], "");
     source.acks(&mut Vec::new()).await;
     let mut peer = server.accept(INFO).await;
     let mut ids = Vec::new();
@@ -186,7 +186,7 @@ async fn restarted_server_gets_the_unanswered_messages_in_order() {
 async fn poison_and_denied_messages_are_dead_lettered_and_the_rest_arrive_in_order() {
     let server = Server::bind().await;
     let subjects = ["a", "poison", "a", "denied", "a", "denied", "a"];
-    let (world, fabric, mut source) = start(&server, &subjects, |_| {});
+    let (world, fabric, mut source) = start(&server, &subjects, "");
     source.acks(&mut Vec::new()).await;
     let mut stored = Vec::new();
     let serve = async {

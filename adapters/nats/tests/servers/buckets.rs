@@ -2,13 +2,12 @@
 
 use serde_json::json;
 use weida_bridge::{MemoryFabric, Outcome, Refusal};
-use weida_nats::client::Target;
 use weida_testkit::eventually;
 
 use crate::with_both;
 use crate::world::{
-    PATIENCE, Server, Version, World, asks, broker_of, client_of, envelope, keeps, next, push,
-    request, watches,
+    PATIENCE, Server, Table, Version, World, asks, broker_of, client_of, envelope, keeps, next,
+    push, request, watches,
 };
 
 with_both! {
@@ -33,13 +32,13 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
             dropped: 0,
         },
     );
-    let bucket = || "cfg".into();
+    let bucket = || Table::new("bucket = 'cfg'");
     let sinks = vec![
-        keeps("put", Target::Put { bucket: bucket() }),
-        asks("get", Target::Get { bucket: bucket() }),
+        keeps("put", bucket()),
+        asks("get", bucket().with("kv = 'get'")),
     ];
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![watches("watch", "cfg", "app.>")],
         sinks,

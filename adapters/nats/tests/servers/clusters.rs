@@ -8,12 +8,13 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::{MemoryFabric, Outcome};
-use weida_nats::client::{Broker, Provision, Start, StreamOrigin, StreamTarget, Target};
+use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 
 use crate::with_both;
 use crate::world::{
-    Client, PATIENCE, Server, Version, World, broker_of, client_of, consumes, envelope, keeps, push,
+    Client, PATIENCE, Server, Version, World, client_of, cluster_of, consumes, durable, envelope,
+    keeps, push, stream,
 };
 
 with_both! {
@@ -34,17 +35,12 @@ async fn nats_18_12_nats_19_n17_the_end_of_servers_loses_nothing(version: Versio
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let out = fabric.add_egress("out", 64);
-    let origin = StreamOrigin {
-        provision: Provision::Ensure,
-        ack_wait: Some(Duration::from_secs(2)),
-        ..StreamOrigin::new("IN", "weida")
-    };
-    let sink = keeps("out", Target::Stream(StreamTarget::default()));
-    let broker = Broker {
-        addrs: servers.iter().map(|it| it.url().parse().unwrap()).collect(),
-        ..broker_of(&servers[0])
-    };
-    let world = World::start(broker, fabric, vec![consumes("in", origin)], vec![sink]);
+    let origin = durable("IN", "weida")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '2s'");
+    let sink = keeps("out", stream("OUT"));
+    let broker = cluster_of(&servers);
+    let world = World::start(&broker, fabric, vec![consumes("in", origin)], vec![sink]);
     world.here("in").await;
     for round in 0..ROUNDS {
         let (client, out) = (&client, &out);
@@ -85,18 +81,12 @@ async fn a_consumer_is_read_at_another_server(servers: &[Server]) {
     let client = &client_of(&servers[1]).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let origin = StreamOrigin {
-        provision: Provision::Ensure,
-        ack_wait: Some(Duration::from_secs(2)),
-        start: Start::New,
-        ..StreamOrigin::new("IN", "moves")
-    };
-    let broker = Broker {
-        addrs: servers.iter().map(|it| it.url().parse().unwrap()).collect(),
-        randomize: false,
-        ..broker_of(&servers[0])
-    };
-    let world = World::start(broker, fabric, vec![consumes("in", origin)], Vec::new());
+    let origin = durable("IN", "moves")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '2s'")
+        .with("start = 'new'");
+    let broker = cluster_of(&servers);
+    let world = World::start(&broker, fabric, vec![consumes("in", origin)], Vec::new());
     world.here("in").await;
     let sends = |numbers: Range<usize>| {
         stream::iter(numbers).for_each_concurrent(8, move |number| async move {
@@ -104,7 +94,7 @@ async fn a_consumer_is_read_at_another_server(servers: &[Server]) {
         })
     };
     tokio::join!(sends(0..MESSAGES / 2), servers[0].lame_duck());
-    let moves = || world.metrics.lame_duck.get() == 1;
+    let moves = || world.count(&LAME_DUCK) == 1;
     assert!(eventually(moves, PATIENCE).await);
     sends(MESSAGES / 2..MESSAGES).await;
     client.settled("IN", "moves", 0).await;

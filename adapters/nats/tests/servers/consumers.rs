@@ -1,15 +1,13 @@
 //! Consumers as the route asks for them, or not. [nats 4]
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use serde_json::json;
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
-use weida_nats::client::{Provision, StreamOrigin};
 
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
-use crate::world::{Version, World, broker_of, consumes, next, subject};
+use crate::world::{Version, World, broker_of, consumes, durable, next};
 
 with_both! {
     nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route;
@@ -28,12 +26,12 @@ async fn nats_18_13_a_consumer_that_is_not_as_asked_for_stops_the_route(version:
             .await;
     }
     let fabric = MemoryFabric::new();
-    let passive = |consumer: &str| StreamOrigin::new("ORDERS", consumer);
+    let passive = |consumer: &str| durable("ORDERS", consumer);
     for route in ["none", "all", "missing"] {
         fabric.add_ingress(route, Outcome::Receipt);
     }
     let sources = ["none", "all", "missing"].map(|name| consumes(name, passive(name)));
-    let world = World::start(broker_of(&server), fabric, sources.into(), Vec::new());
+    let world = World::start(&broker_of(&server), fabric, sources.into(), Vec::new());
     let unfit = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("does not match the route"));
     world.reaches("none", unfit).await;
     world.reaches("all", unfit).await;
@@ -51,7 +49,7 @@ async fn nats_18_14_a_restart_keeps_the_consumer_and_its_place(version: Version)
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let world = World::start(
-            broker_of(&server),
+            &broker_of(&server),
             fabric,
             vec![consumes("in", orders())],
             Vec::new(),
@@ -77,13 +75,11 @@ async fn an_update_changes_what_the_route_names_and_nothing_else(version: Versio
     client.api(made, request).await;
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", Outcome::Receipt);
-    let origin = StreamOrigin {
-        provision: Provision::Ensure,
-        ack_wait: Some(Duration::from_secs(7)),
-        ..StreamOrigin::new("ORDERS", "weida")
-    };
+    let origin = durable("ORDERS", "weida")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '7s'");
     let sources = vec![consumes("in", origin)];
-    let world = World::start(broker_of(&server), fabric, sources, Vec::new());
+    let world = World::start(&broker_of(&server), fabric, sources, Vec::new());
     world.here("in").await;
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
     let has = |key: &str| info["config"][key].clone();
@@ -114,12 +110,9 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
         }
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let origin = StreamOrigin {
-            filters: filters.iter().copied().map(subject).collect(),
-            ..orders()
-        };
+        let origin = orders().with(&format!("subject = {filters:?}"));
         let sources = vec![consumes("in", origin)];
-        let world = World::start(broker_of(&server), fabric, sources, Vec::new());
+        let world = World::start(&broker_of(&server), fabric, sources, Vec::new());
         if filters == ["orders.>"] && server.version() < (2, 10) {
             let is_refused =
                 |state| matches!(state, ConnectionState::Failed(why) if why.contains("2.10"));
@@ -145,12 +138,9 @@ async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
         }
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let origin = StreamOrigin {
-            filters: vec![subject("orders.a"), subject("orders.c")],
-            ..orders()
-        };
+        let origin = orders().with("subject = ['orders.a', 'orders.c']");
         let world = World::start(
-            broker_of(&server),
+            &broker_of(&server),
             fabric,
             vec![consumes("in", origin)],
             Vec::new(),

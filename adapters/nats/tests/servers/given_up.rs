@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::{DropCause, Envelope, MemoryFabric, Outcome};
-use weida_nats::client::StreamOrigin;
+use weida_nats::metrics::{ACKED, MAX_DELIVERIES};
 use weida_testkit::eventually;
 
 use crate::outages::{broker_behind, relay};
 use crate::streams::server_with_orders;
 use crate::with_both;
 use crate::world::{
-    Client, PATIENCE, Server, Version, World, broker_of, client_of, consumes, next,
+    Client, PATIENCE, Server, Version, World, broker_of, client_of, consumes, durable, next,
 };
 
 with_both! {
@@ -56,8 +56,8 @@ fn start(server: &Server, outcome: Outcome) -> (World, weida_bridge::memory::Ing
     let fabric = MemoryFabric::new();
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", outcome);
-    let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
-    let world = World::start(broker_of(server), fabric, vec![source], Vec::new());
+    let source = consumes("in", durable("ORDERS", "weida"));
+    let world = World::start(&broker_of(server), fabric, vec![source], Vec::new());
     (world, probe)
 }
 
@@ -81,8 +81,8 @@ async fn nats_19_n09_exhausted_message_is_fetched_from_the_stream(version: Versi
         (&*message.payload, message.topic.as_str()),
         (&b"exhausted"[..], "orders.new")
     );
-    assert!(eventually(|| world.metrics.acked.get() == 1, PATIENCE).await);
-    assert_eq!((probe.seen(), world.metrics.max_deliveries.get()), (1, 1));
+    assert!(eventually(|| world.count(&ACKED) == 1, PATIENCE).await);
+    assert_eq!((probe.seen(), world.count(&MAX_DELIVERIES)), (1, 1));
     world.stop().await;
 }
 
@@ -154,13 +154,13 @@ async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
         let relay = relay(&server).await;
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
+        let source = consumes("in", durable("ORDERS", "weida"));
         let broker = broker_behind(&server, &relay);
-        let world = World::start(broker, fabric, vec![source], Vec::new());
+        let world = World::start(&broker, fabric, vec![source], Vec::new());
         assert_eq!(next(&probe).await.payload, "killed");
         client.keep("orders.new", "plain").await;
         assert_eq!(next(&probe).await.payload, "plain");
-        assert!(eventually(|| world.metrics.acked.get() == 2, PATIENCE).await);
+        assert!(eventually(|| world.count(&ACKED) == 2, PATIENCE).await);
 
         relay.swallow();
         client.keep("orders.new", "in transit").await;
@@ -245,9 +245,9 @@ async fn nats_19_n09_message_exhausted_during_a_cut_is_delivered_once() {
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         probe.hold();
-        let source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
+        let source = consumes("in", durable("ORDERS", "weida"));
         let broker = broker_behind(&server, &relay);
-        let world = World::start(broker, fabric, vec![source], Vec::new());
+        let world = World::start(&broker, fabric, vec![source], Vec::new());
         let notices = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
         let mut notices = client.0.subscribe(notices).await.unwrap();
         client.subscribed().await;
@@ -261,7 +261,7 @@ async fn nats_19_n09_message_exhausted_during_a_cut_is_delivered_once() {
         client.keep("orders.new", "another").await;
         assert_eq!(next(&probe).await.payload, "another");
         assert!(
-            eventually(|| world.metrics.acked.get() == 2, PATIENCE).await,
+            eventually(|| world.count(&ACKED) == 2, PATIENCE).await,
             "{version:?}"
         );
         assert_eq!(probe.seen(), 2);
@@ -290,9 +290,9 @@ async fn nats_4_what_cannot_go_through_its_route_is_kept_aside(version: Version)
     let fabric = MemoryFabric::new();
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let mut source = consumes("in", StreamOrigin::new("ORDERS", "weida"));
-    source.route.max_message_bytes = 10;
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    let mut source = consumes("in", durable("ORDERS", "weida"));
+    source.spec.route.max_message_bytes = 10;
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     assert_eq!(next(&probe).await.meta.get("n199"), Some("x"));
     assert_eq!(next(&probe).await.payload, "z");
     let letters = letters(&world, 1).await;

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weida_bridge::memory::IngressProbe;
+use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{DeliveryClass, MemoryFabric, Outcome};
-use weida_nats::client::{Provision, StreamOrigin, SubjectOrigin};
-use weida_nats::codec::QueueGroup;
+use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 
 use crate::outages::{broker_behind, relay};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
 use crate::world::{
-    PATIENCE, Server, Version, World, broker_of, client_of, consumes, reads, subject, warm_up,
+    PATIENCE, Server, Table, Version, World, broker_of, client_of, cluster_of, consumes, core,
+    durable, reads, warm_up,
 };
 
 with_both! {
@@ -37,17 +38,15 @@ async fn nats_19_n22_what_is_on_its_way_at_a_stop_comes_back_at_once(version: Ve
     }
     let relay = relay(&server).await;
     relay.faults(|it| it.delay = Duration::from_millis(30));
-    let patient = StreamOrigin {
-        provision: Provision::Ensure,
-        ack_wait: Some(Duration::from_secs(600)),
-        ..StreamOrigin::new("ORDERS", "weida")
-    };
+    let patient = durable("ORDERS", "weida")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '600s'");
     let mut arrived = BTreeSet::new();
     for broker in [broker_behind(&server, &relay), broker_of(&server)] {
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let source = consumes("in", patient.clone());
-        let world = World::start(broker, fabric, vec![source], Vec::new());
+        let world = World::start(&broker, fabric, vec![source], Vec::new());
         let enough = match arrived.is_empty() {
             true => 200,
             false => (MESSAGES - arrived.len()) as u64,
@@ -72,18 +71,17 @@ async fn nats_19_n22_what_may_have_arrived_once_is_not_given_back(version: Versi
     let stuck = fabric.add_ingress("in", Outcome::Receipt);
     stuck.hold();
     let mut source = consumes("in", orders());
-    source.route.delivery = DeliveryClass::AtMostOnce;
+    source.spec.route.delivery = DeliveryClass::AtMostOnce;
+    source.spec.accepts_loss = true;
     let (soon, broker) = (Duration::from_millis(100), broker_of(&server));
-    let world = World::start_with(soon, broker, fabric, vec![source], Vec::new());
+    let world = World::start_with(soon, &broker, fabric, vec![source], Vec::new());
     assert!(eventually(|| stuck.held() == 1, PATIENCE).await);
     world.stop().await;
     client.settled("ORDERS", "weida", 0).await;
 }
 
-fn of_a_group(name: &str) -> SubjectOrigin {
-    let mut from = SubjectOrigin::new(subject(name));
-    from.queue = QueueGroup::parse("gw").ok();
-    from
+fn of_a_group(name: &str) -> Table {
+    core(name).with("queue = 'gw'")
 }
 
 /// Its messages come to one of the two subscriptions.
@@ -92,11 +90,9 @@ async fn nats_19_n17_a_group_loses_nothing_when_a_server_closes(version: Version
     let servers = Server::start_cluster(version, 2, slow_end).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let mut broker = broker_of(&servers[0]);
-    broker.addrs.push(servers[1].url().parse().unwrap());
-    broker.randomize = false;
+    let broker = cluster_of(&servers[..2]);
     let source = reads("in", of_a_group("a"));
-    let world = World::start(broker, fabric, vec![source], Vec::new());
+    let world = World::start(&broker, fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&servers[1]).await;
     warm_up(&client, "a", &probe).await;
@@ -106,7 +102,7 @@ async fn nats_19_n17_a_group_loses_nothing_when_a_server_closes(version: Version
         while behind < 100 {
             client.publish("a", &sent.to_string()).await;
             sent += 1;
-            behind += usize::from(world.metrics.connects.get() == 2);
+            behind += usize::from(world.count(&BROKER_CONNECTS) == 2);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         sent
@@ -121,8 +117,8 @@ async fn nats_19_n17_a_group_loses_nothing_when_a_server_closes(version: Version
     assert!(all, "{} of {sent}", arrived.len());
     assert_eq!(arrived.iter().collect::<BTreeSet<_>>().len(), sent);
     assert_eq!(arrived.len(), sent, "none came twice");
-    assert_eq!(world.metrics.lame_duck.get(), 1);
-    assert_eq!(world.metrics.connects.get(), 2);
+    assert_eq!(world.count(&LAME_DUCK), 1);
+    assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;
 }
 
@@ -138,7 +134,7 @@ async fn nats_10_a_group_loses_nothing_when_a_gateway_stops(version: Version) {
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let source = reads("in", of_a_group("jobs"));
-        let world = World::start(broker, fabric, vec![source], Vec::new());
+        let world = World::start(&broker, fabric, vec![source], Vec::new());
         world.here("in").await;
         gateways.push((world, probe));
     }

@@ -11,14 +11,14 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use futures_util::future::join_all;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
+use weida_bridge::metrics::{BROKER_CONNECTS, BROKER_DISCONNECTS};
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
-use weida_nats::client::{Auth, Broker, Provision, Secret, StreamOrigin};
-use weida_nats::metrics::Ended;
 use weida_testkit::TestCa;
 
 use crate::with_both;
 use crate::world::{
-    Client, Server, Version, World, broker_of, consumes, envelope, next, push, subject, writes,
+    Client, Server, Table, Version, World, broker_of, consumes, durable, envelope, next, push,
+    writes,
 };
 
 with_both! {
@@ -28,40 +28,37 @@ with_both! {
     nats_19_n12_a_credentials_file_is_good_until_it_ends;
 }
 
-pub(crate) fn password(user: &str, password: &str) -> Auth {
-    Auth::Password {
-        user: user.into(),
-        password: text(password),
-    }
+pub(crate) fn password(user: &str, password: &str) -> String {
+    format!("username = '{user}'\npassword = '{password}'")
 }
 
-fn text(secret: &str) -> Secret {
-    Secret::Text(secret.to_owned().into())
+fn nkey(user: &KeyPair) -> String {
+    format!("nkey_seed = '{}'", user.seed().unwrap())
 }
 
-fn start(broker: Broker) -> (World, weida_bridge::memory::EgressProbe) {
+fn start(broker: &Table) -> (World, weida_bridge::memory::EgressProbe) {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     (
-        World::start(broker, fabric, Vec::new(), vec![writes("out")]),
+        World::start(&broker, fabric, Vec::new(), vec![writes("out")]),
         out,
     )
 }
 
-async fn opens(broker: Broker) {
-    let (world, out) = start(broker);
+async fn opens(broker: Table) {
+    let (world, out) = start(&broker);
     assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
     world.stop().await;
 }
 
-async fn is_refused(broker: Broker) {
-    let (world, _out) = start(broker);
+async fn is_refused(broker: Table) {
+    let (world, _out) = start(&broker);
     let refused =
         |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("credentials"));
     world.reaches("out", refused).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(
-        world.metrics.ended(Ended::Refused).get(),
+        world.count_with(&BROKER_DISCONNECTS, &[("reason", "refused")]),
         1,
         "and not tried again at once"
     );
@@ -69,43 +66,39 @@ async fn is_refused(broker: Broker) {
 }
 
 async fn nats_19_n12_each_login_opens_the_door_it_is_for(version: Version) {
-    let with = |server: &Server, auth: Auth| Broker {
-        auth,
-        ..broker_of(server)
-    };
+    let with = |server: &Server, login: &str| broker_of(server).with(login);
     let user = KeyPair::new_user();
     let users = format!(
         "authorization {{ users: [{{ user: gw, password: pw }}, {{ nkey: {} }}] }}",
         user.public_key()
     );
     let server = Server::start_with(version, &users).await;
-    opens(with(&server, password("gw", "pw"))).await;
-    opens(with(&server, Auth::Nkey(text(&user.seed().unwrap())))).await;
-    let other = KeyPair::new_user().seed().unwrap();
+    opens(with(&server, &password("gw", "pw"))).await;
+    opens(with(&server, &nkey(&user))).await;
     let refused = [
         password("gw", "wrong"),
-        Auth::None,
-        Auth::Nkey(text(&other)),
+        String::new(),
+        nkey(&KeyPair::new_user()),
     ];
-    join_all(refused.map(|auth| is_refused(with(&server, auth)))).await;
+    join_all(refused.map(|auth| is_refused(with(&server, &auth)))).await;
     let server = Server::start_with(version, "authorization { token: t0ken }").await;
-    opens(with(&server, Auth::Token(text("t0ken")))).await;
-    is_refused(with(&server, Auth::Token(text("other")))).await;
+    opens(with(&server, "token = 't0ken'")).await;
+    is_refused(with(&server, "token = 'other'")).await;
 }
 
 /// Streams are reached over the same login, whatever it is, and with several filters where the server knows them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_18_20_a_login_is_good_for_streams_too() {
     let logins = [
-        ("token: t0ken", Auth::Token(text("t0ken"))),
+        ("token: t0ken", "token = 't0ken'".to_owned()),
         ("user: gw, password: pw", password("gw", "pw")),
     ];
     for (asked, auth) in logins {
         let login = format!("authorization {{ {asked} }}");
         let server = Server::start_with(Version::Current, &login).await;
-        let options = match &auth {
-            Auth::Token(_) => ConnectOptions::with_token("t0ken".to_owned()),
-            _ => ConnectOptions::with_user_and_password("gw".to_owned(), "pw".to_owned()),
+        let options = match auth.starts_with("token") {
+            true => ConnectOptions::with_token("t0ken".to_owned()),
+            false => ConnectOptions::with_user_and_password("gw".to_owned(), "pw".to_owned()),
         };
         let client = Client(options.connect(server.url()).await.unwrap());
         client.stream("ORDERS", &["orders.>"]).await;
@@ -114,17 +107,12 @@ async fn nats_18_20_a_login_is_good_for_streams_too() {
         }
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
-        let origin = StreamOrigin {
-            provision: Provision::Ensure,
-            filters: vec![subject("orders.a"), subject("orders.c")],
-            ..StreamOrigin::new("ORDERS", "weida")
-        };
-        let broker = Broker {
-            auth,
-            ..broker_of(&server)
-        };
+        let origin = durable("ORDERS", "weida")
+            .with("provision = 'ensure'")
+            .with("subject = ['orders.a', 'orders.c']");
+        let broker = broker_of(&server).with(&auth);
         let source = consumes("in", origin);
-        let world = World::start(broker, fabric, vec![source], Vec::new());
+        let world = World::start(&broker, fabric, vec![source], Vec::new());
         let arrived = [next(&probe).await.payload, next(&probe).await.payload];
         assert_eq!(arrived, ["a", "c"]);
         client.settled("ORDERS", "weida", 0).await;
@@ -142,14 +130,8 @@ async fn nats_8_a_new_password_counts_from_the_next_connection_on(version: Versi
     let mut server = Server::start_with(version, &login("first")).await;
     let file = server.folder().join("password");
     write_secret(&file, "first");
-    let auth = Auth::Password {
-        user: "gw".into(),
-        password: Secret::File(file.clone()),
-    };
-    let (world, out) = start(Broker {
-        auth,
-        ..broker_of(&server)
-    });
+    let keys = format!("username = 'gw'\npassword_file = {file:?}");
+    let (world, out) = start(&broker_of(&server).with(&keys));
     assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
     write_secret(&file, "second");
     server.reconfigure(&login("second"));
@@ -158,7 +140,10 @@ async fn nats_8_a_new_password_counts_from_the_next_connection_on(version: Versi
     tokio::time::timeout(crate::world::PATIENCE, again)
         .await
         .unwrap();
-    assert_eq!(world.metrics.ended(Ended::Refused).get(), 0);
+    assert_eq!(
+        world.count_with(&BROKER_DISCONNECTS, &[("reason", "refused")]),
+        0
+    );
     world.stop().await;
 }
 
@@ -182,23 +167,30 @@ async fn nats_19_n12_certificates_are_checked_on_both_sides(version: Version) {
     let named = format!("{users}\n{}", tls("verify_and_map"));
     let naming = Server::start_with(version, &named).await;
     let (cert, key) = ca.client("gw").unwrap().write_to(&folder, "gw").unwrap();
-    let mut broker = broker_of(&server);
-    broker.addrs = vec![format!("tls://127.0.0.1:{}", server.port).parse().unwrap()];
-    broker.tls.ca_file = Some(ca_file);
-    broker.tls.cert_file = Some(cert);
-    broker.tls.key_file = Some(key);
-    let failed = |reach| matches!(reach, ConnectionState::Reconnecting(why) if why.contains("TLS"));
-    let (world, _out) = start(broker.clone());
+    let url = |server: &Server| format!("url = 'tls://127.0.0.1:{}'", server.port);
+    let broker = broker_of(&server).with(&url(&server)).with(&format!(
+        "tls.ca_file = {ca_file:?}\ntls.cert_file = {cert:?}\ntls.key_file = {key:?}"
+    ));
+    let failed =
+        |reach| matches!(reach, ConnectionState::Reconnecting(why) if why.contains("host name"));
+    let (world, _out) = start(&broker);
     world.reaches("out", failed).await;
     world.stop().await;
     // The certificate is for a name, and the address is none.
-    broker.tls.server_name = Some("nats.example".into());
+    let broker = broker.with("tls.server_name = 'nats.example'");
+    // A broker without routes connects through async-nats, which verifies the name itself.
+    let idle = World::start(&broker, MemoryFabric::new(), Vec::new(), Vec::new());
+    assert!(
+        weida_testkit::eventually(|| idle.count(&BROKER_CONNECTS) == 1, crate::world::PATIENCE)
+            .await
+    );
+    idle.stop().await;
     opens(broker.clone()).await;
-    broker.addrs = vec![format!("tls://127.0.0.1:{}", naming.port).parse().unwrap()];
+    let broker = broker.with(&url(&naming));
     opens(broker.clone()).await;
     let other = ca.client("other").unwrap();
     let (cert, key) = other.write_to(&folder, "other").unwrap();
-    (broker.tls.cert_file, broker.tls.key_file) = (Some(cert), Some(key));
+    let broker = broker.with(&format!("tls.cert_file = {cert:?}\ntls.key_file = {key:?}"));
     is_refused(broker).await;
 }
 
@@ -249,10 +241,9 @@ async fn nats_19_n12_a_credentials_file_is_good_until_it_ends(version: Version) 
             token(&account, &user, of_user),
             user.seed().unwrap(),
         );
-        Broker {
-            auth: Auth::Credentials(text(&file)),
-            ..broker_of(&server)
-        }
+        let path = server.folder().join(format!("{exp}.creds"));
+        write_secret(&path, &file);
+        broker_of(&server).with(&format!("creds_file = {path:?}"))
     };
     opens(credentials(4_000_000_000)).await;
     is_refused(credentials(1_700_000_001)).await;

@@ -14,12 +14,16 @@ mod consumers;
 mod given_up;
 mod leaving;
 mod logins;
+mod multiple;
 mod order;
 mod outages;
 mod permissions;
+mod probe;
 mod requests;
 mod streams;
 mod subjects;
+#[path = "../support/mod.rs"]
+mod support;
 mod world;
 
 /// One test for each server.

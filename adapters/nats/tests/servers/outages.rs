@@ -11,14 +11,15 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
+use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{ConnectionState, MemoryFabric, Outcome};
-use weida_nats::client::{Broker, Provision, StreamOrigin, StreamTarget, SubjectOrigin, Target};
+use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::{TcpRelay, eventually, free_port};
 
 use crate::with_both;
 use crate::world::{
-    PATIENCE, Server, Version, World, broker_of, client_of, consumes, envelope, keeps, next, push,
-    reads, subject, warm_up,
+    PATIENCE, Server, Table, Version, World, broker_of, client_of, cluster_of, consumes, core,
+    durable, envelope, keeps, next, push, reads, stream, warm_up,
 };
 
 with_both! {
@@ -50,14 +51,12 @@ impl Gateways {
         let fabric = MemoryFabric::new();
         let arrived = fabric.add_ingress("in", Outcome::Receipt);
         let out = fabric.add_egress("out", 64);
-        let origin = StreamOrigin {
-            provision: Provision::Ensure,
-            ack_wait: Some(Duration::from_secs(2)),
-            ..StreamOrigin::new("IN", "weida")
-        };
-        let sink = keeps("out", Target::Stream(StreamTarget::default()));
+        let origin = durable("IN", "weida")
+            .with("provision = 'ensure'")
+            .with("ack_wait = '2s'");
+        let sink = keeps("out", stream("OUT"));
         let world = World::start(
-            broker_of(server),
+            &broker_of(server),
             fabric,
             vec![consumes("in", origin)],
             vec![sink],
@@ -144,11 +143,11 @@ async fn nats_13_a_frozen_path_is_noticed(version: Version) {
     let relay = relay(&server).await;
     let fabric = MemoryFabric::new();
     fabric.add_ingress("in", Outcome::Receipt);
-    let mut broker = broker_behind(&server, &relay);
-    broker.ping_interval = Duration::from_secs(1);
-    broker.connect_timeout = Duration::from_secs(1);
-    let source = reads("in", SubjectOrigin::new(subject("a")));
-    let world = World::start(broker, fabric, vec![source], Vec::new());
+    let broker = broker_behind(&server, &relay)
+        .with("nats.ping_interval = '1s'")
+        .with("connect_timeout = '1s'");
+    let source = reads("in", core("a"));
+    let world = World::start(&broker, fabric, vec![source], Vec::new());
     world.here("in").await;
     relay.freeze();
     let away = |reach| matches!(reach, ConnectionState::Reconnecting(_));
@@ -164,15 +163,14 @@ async fn nats_19_n21_many_cuts_leave_nothing_behind(version: Version) {
     let relay = relay(&server).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let mut broker = broker_behind(&server, &relay);
-    broker.reconnect.max = Duration::from_millis(200);
-    let source = reads("in", SubjectOrigin::new(subject("a")));
-    let world = World::start(broker, fabric, vec![source], Vec::new());
+    let broker = broker_behind(&server, &relay).with("reconnect.max = '200ms'");
+    let source = reads("in", core("a"));
+    let world = World::start(&broker, fabric, vec![source], Vec::new());
     world.here("in").await;
     let before = subscriptions(monitor).await;
     for cut in 0..24 {
         relay.cut();
-        let connects = || world.metrics.connects.get();
+        let connects = || world.count(&BROKER_CONNECTS);
         assert!(eventually(|| connects() == cut + 2, PATIENCE).await);
         world.here("in").await;
     }
@@ -191,10 +189,8 @@ pub(crate) async fn relay(server: &Server) -> TcpRelay {
     TcpRelay::start(upstream, 0).await.unwrap()
 }
 
-pub(crate) fn broker_behind(server: &Server, relay: &TcpRelay) -> Broker {
-    let mut broker = broker_of(server);
-    broker.addrs = vec![format!("nats://{}", relay.addr()).parse().unwrap()];
-    broker
+pub(crate) fn broker_behind(server: &Server, relay: &TcpRelay) -> Table {
+    broker_of(server).with(&format!("url = 'nats://{}'", relay.addr()))
 }
 
 /// Connections and subscriptions, as the server counts them.
@@ -219,8 +215,8 @@ async fn nats_19_n07_a_stream_has_everything_once_after_servers_were_killed(vers
         .await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 64);
-    let sink = keeps("out", Target::Stream(StreamTarget::default()));
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let sink = keeps("out", stream("ORDERS"));
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
     world.here("out").await;
     let sends = async {
         for round in 0..20 {
@@ -254,11 +250,9 @@ async fn nats_19_n17_a_server_that_will_close_is_left_for_another(version: Versi
     let servers = Server::start_cluster(version, 2, slow_end).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", SubjectOrigin::new(subject("a")));
-    let mut broker = broker_of(&servers[0]);
-    broker.addrs.push(servers[1].url().parse().unwrap());
-    broker.randomize = false;
-    let world = World::start(broker, fabric, vec![source], Vec::new());
+    let source = reads("in", core("a"));
+    let broker = cluster_of(&servers[..2]);
+    let world = World::start(&broker, fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&servers[1]).await;
     let mut sent = 0u64;
@@ -278,7 +272,7 @@ async fn nats_19_n17_a_server_that_will_close_is_left_for_another(version: Versi
     for _ in 0..500 {
         publish().await;
     }
-    assert!(eventually(|| world.metrics.lame_duck.get() == 1, PATIENCE).await);
+    assert!(eventually(|| world.count(&LAME_DUCK) == 1, PATIENCE).await);
     let expected = sent - first;
     let all = || probe.seen() + 5 >= expected;
     assert!(
@@ -287,6 +281,6 @@ async fn nats_19_n17_a_server_that_will_close_is_left_for_another(version: Versi
         probe.seen()
     );
     assert!(probe.seen() <= expected, "none came twice");
-    assert_eq!(world.metrics.connects.get(), 2);
+    assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;
 }

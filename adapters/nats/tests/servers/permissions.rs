@@ -1,17 +1,14 @@
 //! What a server allows can change while the gateway is connected. [nats 13: permission revoked at runtime]
 
-use std::time::Duration;
-
 use async_nats::ConnectOptions;
 use serde_json::json;
 use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome};
-use weida_nats::client::{Provision, StreamOrigin, StreamTarget, SubjectOrigin, Target};
 
 use crate::logins::password;
 use crate::with_both;
 use crate::world::{
-    Client, Server, Version, World, broker_of, consumes, envelope, keeps, push, reads, subject,
-    writes,
+    Client, Server, Version, World, broker_of, consumes, core, durable, envelope, keeps, push,
+    reads, stream, writes,
 };
 
 with_both! {
@@ -39,20 +36,17 @@ async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version
         fabric.add_ingress(route, Outcome::Receipt);
     }
     let out = fabric.add_egress("out", 8);
-    let jobs = StreamOrigin {
-        provision: Provision::Ensure,
-        // Acknowledgements that the reconnect cuts off: their messages come again after this.
-        ack_wait: Some(Duration::from_secs(2)),
-        ..StreamOrigin::new("ORDERS", "weida")
-    };
+    // Messages whose acknowledgements the reconnect cuts off come again after `ack_wait`.
+    let jobs = durable("ORDERS", "weida")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '2s'");
     let sources = vec![
-        reads("open", SubjectOrigin::new(subject("a.>"))),
-        reads("taken", SubjectOrigin::new(subject("secret.a"))),
+        reads("open", core("a.>")),
+        reads("taken", core("secret.a")),
         consumes("jobs", jobs),
     ];
-    let mut broker = broker_of(&server);
-    broker.auth = password("gw", "pw");
-    let world = World::start(broker, fabric, sources, vec![writes("out")]);
+    let broker = broker_of(&server).with(&password("gw", "pw"));
+    let world = World::start(&broker, fabric, sources, vec![writes("out")]);
     for route in ["open", "taken", "jobs", "out"] {
         world.here(route).await;
     }
@@ -80,7 +74,7 @@ async fn nats_13_a_permission_that_is_taken_away_concerns_its_own_routes(version
     );
 
     server.reload(&nothing).await;
-    world.metrics.reconnect();
+    world.cx.status.request_reconnect();
     world.here("taken").await;
     world.here("jobs").await;
     client.settled("ORDERS", "weida", 0).await;
@@ -97,16 +91,12 @@ async fn nats_19_n11_answers_and_streams_need_permissions_of_their_own(version: 
         fabric.add_ingress("jobs", Outcome::Receipt);
         fabric.add_egress("keep", 8);
         let out = fabric.add_egress("out", 8);
-        let jobs = StreamOrigin::new("ORDERS", "weida");
-        let sources = vec![
-            reads("open", SubjectOrigin::new(subject("a.>"))),
-            consumes("jobs", jobs),
-        ];
-        let mut broker = broker_of(&server);
-        broker.auth = password("gw", "pw");
-        broker.inbox_prefix = subject(prefix);
-        let keep = keeps("keep", Target::Stream(StreamTarget::default()));
-        let world = World::start(broker, fabric, sources, vec![writes("out"), keep]);
+        let jobs = durable("ORDERS", "weida");
+        let sources = vec![reads("open", core("a.>")), consumes("jobs", jobs)];
+        let broker = broker_of(&server).with(&password("gw", "pw"));
+        let broker = broker.with(&format!("nats.inbox_prefix = '{prefix}'"));
+        let keep = keeps("keep", stream("ORDERS"));
+        let world = World::start(&broker, fabric, sources, vec![writes("out"), keep]);
         // Its end would be that of the route.
         (world, out)
     };

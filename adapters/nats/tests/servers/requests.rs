@@ -7,14 +7,15 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{DropCause, MemoryFabric, Outcome, Refusal, Reply};
-use weida_nats::client::{Answers, SubjectOrigin, Target};
+use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 
 use crate::with_both;
 use crate::world::{
-    PATIENCE, Server, Version, World, asks, broker_of, client_of, envelope, request, serves,
-    subject,
+    PATIENCE, Server, Table, Version, World, asks, broker_of, client_of, core, envelope, request,
+    serves,
 };
 
 with_both! {
@@ -28,8 +29,8 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 64);
-    let sink = asks("out", Target::Ask(Answers::First));
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let sink = asks("out", Table::new("reply = 'first'"));
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
     world.here("out").await;
 
     let begun = Instant::now();
@@ -89,8 +90,8 @@ async fn nats_19_n13_requesters_at_the_broker_ask_weida_peers(version: Version) 
         }))
     };
     let probe = fabric.add_ingress("in", answer("21.5"));
-    let source = serves("in", SubjectOrigin::new(subject("temp.get")));
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    let source = serves("in", core("temp.get"));
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&server).await;
     let asked = (0..1000).map(|_| client.0.request("temp.get", "now".into()));
@@ -110,7 +111,7 @@ async fn nats_19_n13_requesters_at_the_broker_ask_weida_peers(version: Version) 
     );
     let seen = probe.seen();
     client.publish("temp.get", "nobody asked").await;
-    let counted = || world.metrics.no_reply_subject.get() == 1;
+    let counted = || world.count(&NO_REPLY_SUBJECT) == 1;
     assert!(eventually(counted, PATIENCE).await);
     assert_eq!(probe.seen(), seen);
     world.stop().await;
@@ -126,9 +127,9 @@ async fn nats_19_n13_who_comes_late_or_has_gone_disturbs_nobody(version: Version
         ..Reply::default()
     }));
     let probe = fabric.add_ingress("in", answer);
-    let source = serves("in", SubjectOrigin::new(subject("temp.get")));
-    let sink = asks("out", Target::Ask(Answers::First));
-    let world = World::start(broker_of(&server), fabric, vec![source], vec![sink]);
+    let source = serves("in", core("temp.get"));
+    let sink = asks("out", Table::new("reply = 'first'"));
+    let world = World::start(&broker_of(&server), fabric, vec![source], vec![sink]);
     world.here("out").await;
     world.here("in").await;
     let client = client_of(&server).await;
@@ -155,7 +156,7 @@ async fn nats_19_n13_who_comes_late_or_has_gone_disturbs_nobody(version: Version
     probe.release_all();
     let answered = client.0.request("temp.get", "now".into()).await.unwrap();
     assert_eq!(answered.payload, "21.5");
-    assert_eq!(world.metrics.connects.get(), 2);
+    assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;
 }
 
@@ -163,12 +164,9 @@ async fn many_answers_come_as_one(version: Version) {
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 64);
-    let to = Target::Ask(Answers::Many {
-        max_replies: 3,
-        window: Duration::from_secs(10),
-    });
+    let to = Table::new("reply = 'many'\nmax_replies = 3\nwindow = '10s'");
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         Vec::new(),
         vec![asks("out", to)],

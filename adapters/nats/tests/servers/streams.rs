@@ -6,14 +6,14 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::task::JoinSet;
 use weida_bridge::{AckOn, DropCause, MemoryFabric, Outcome, Refusal};
-use weida_nats::client::{Provision, StreamOrigin, StreamTarget, Target};
+use weida_nats::metrics::{ACKED, NACKED, PUBLISH_ACKS, REDELIVERED, TERMINATED};
 use weida_testkit::{Direction, eventually};
 
 use crate::outages::{broker_behind, relay};
 use crate::with_both;
 use crate::world::{
-    Client, PATIENCE, Server, Version, World, broker_of, client_of, consumes, envelope, keeps,
-    next, publish_raw, push,
+    Client, PATIENCE, Server, Table, Version, World, broker_of, client_of, consumes, durable,
+    envelope, keeps, next, publish_raw, push, stream,
 };
 
 with_both! {
@@ -31,13 +31,11 @@ with_both! {
 }
 
 /// The consumer of most tests: made by the route.
-pub(crate) fn orders() -> StreamOrigin {
-    StreamOrigin {
-        provision: Provision::Ensure,
-        ack_wait: Some(Duration::from_secs(2)),
-        max_deliver: Some(-1),
-        ..StreamOrigin::new("ORDERS", "weida")
-    }
+pub(crate) fn orders() -> Table {
+    durable("ORDERS", "weida")
+        .with("provision = 'ensure'")
+        .with("ack_wait = '2s'")
+        .with("max_deliver = -1")
 }
 
 pub(crate) async fn server_with_orders(version: Version) -> (Server, Client) {
@@ -56,8 +54,8 @@ async fn nats_19_n04_a_message_is_acknowledged_when_its_route_is_done(version: V
     let probe = fabric.add_ingress("in", Outcome::Processed);
     probe.hold();
     let mut source = consumes("in", orders());
-    source.route.ack_on = AckOn::Processed;
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    source.spec.route.ack_on = AckOn::Processed;
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     assert!(
         eventually(|| probe.held() == 256, PATIENCE).await,
         "{}",
@@ -74,7 +72,7 @@ async fn nats_19_n04_a_message_is_acknowledged_when_its_route_is_done(version: V
     for number in 0..1000 {
         assert_eq!(next(&probe).await.payload, number.to_string());
     }
-    assert!(eventually(|| world.metrics.acked.get() == 1000, PATIENCE).await);
+    assert!(eventually(|| world.count(&ACKED) == 1000, PATIENCE).await);
     world.stop().await;
 }
 
@@ -91,12 +89,9 @@ async fn nats_scenario_16_a_consumer_with_a_small_window_is_obeyed(version: Vers
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let origin = StreamOrigin {
-        batch: 5,
-        ..StreamOrigin::new("ORDERS", "weida")
-    };
+    let origin = durable("ORDERS", "weida").with("batch = 5");
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![consumes("in", origin)],
         Vec::new(),
@@ -116,12 +111,9 @@ async fn two_senders_may_call_their_messages_the_same(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let to = StreamTarget {
-        stream: Some("ORDERS".into()),
-        ..StreamTarget::default()
-    };
-    let sinks = vec![keeps("out", Target::Stream(to))];
-    let world = World::start(broker_of(&server), fabric, Vec::new(), sinks);
+    let to = stream("ORDERS");
+    let sinks = vec![keeps("out", to)];
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), sinks);
     world.here("out").await;
     for sender in ["north", "south"] {
         let mut message = envelope("orders.new", sender);
@@ -144,19 +136,18 @@ async fn nats_19_n08_poison_ends_and_the_rest_goes_on(version: Version) {
         client.keep("orders.new", &number.to_string()).await;
     }
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![consumes("in", orders())],
         Vec::new(),
     );
     client.settled("ORDERS", "weida", 0).await;
     assert_eq!(probe.seen(), 5, "one was only given back for a while");
-    let metrics = &world.metrics;
     let counted = || {
         (
-            metrics.terminated.get(),
-            metrics.nacked.get(),
-            metrics.acked.get(),
+            world.count(&TERMINATED),
+            world.count(&NACKED),
+            world.count(&ACKED),
         )
     };
     assert!(
@@ -174,7 +165,7 @@ async fn nats_19_n10_slow_work_is_not_delivered_twice(version: Version) {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![consumes("in", orders())],
         Vec::new(),
@@ -184,16 +175,13 @@ async fn nats_19_n10_slow_work_is_not_delivered_twice(version: Version) {
     tokio::time::sleep(Duration::from_secs(6)).await;
     probe.release_all();
     client.settled("ORDERS", "weida", 0).await;
-    assert_eq!((probe.seen(), world.metrics.redelivered.get()), (1, 0));
+    assert_eq!((probe.seen(), world.count(&REDELIVERED)), (1, 0));
     world.stop().await;
 }
 
 async fn nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    let slow = StreamOrigin {
-        ack_wait: Some(Duration::from_secs(600)),
-        ..orders()
-    };
+    let slow = orders().with("ack_wait = '600s'");
     for number in 0..200 {
         client.keep("orders.new", &number.to_string()).await;
     }
@@ -202,7 +190,7 @@ async fn nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish(ver
     stuck.hold();
     let world = World::start_with(
         Duration::from_millis(500),
-        broker_of(&server),
+        &broker_of(&server),
         first,
         vec![consumes("in", slow.clone())],
         Vec::new(),
@@ -212,7 +200,7 @@ async fn nats_19_n22_a_gateway_that_leaves_gives_back_what_it_did_not_finish(ver
     let second = MemoryFabric::new();
     let probe = second.add_ingress("in", Outcome::Receipt);
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         second,
         vec![consumes("in", slow)],
         Vec::new(),
@@ -233,12 +221,9 @@ async fn nats_19_n24_a_full_stream_says_so_and_takes_more_when_there_is_room(ver
     client.api("STREAM.CREATE.SMALL", config).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let to = StreamTarget {
-        stream: Some("SMALL".into()),
-        ..StreamTarget::default()
-    };
-    let sink = keeps("out", Target::Stream(to));
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let to = stream("SMALL");
+    let sink = keeps("out", to);
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
     for _ in 0..2 {
         assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
     }
@@ -267,7 +252,7 @@ async fn nats_n16_a_malformed_header_in_a_stream_stops_nothing(version: Version)
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![consumes("in", orders())],
         Vec::new(),
@@ -289,12 +274,9 @@ async fn a_repeated_publish_is_one_message(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 64);
-    let target = StreamTarget {
-        stream: Some("ORDERS".into()),
-        ..StreamTarget::default()
-    };
-    let sink = keeps("out", Target::Stream(target));
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![sink]);
+    let target = stream("ORDERS");
+    let sink = keeps("out", target);
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![sink]);
     world.here("out").await;
     let mut pushes = JoinSet::new();
     for number in 0..100 {
@@ -310,9 +292,11 @@ async fn a_repeated_publish_is_one_message(version: Version) {
         pushed.unwrap();
     }
     assert_eq!(client.kept("ORDERS").await, 100);
-    let metrics = &world.metrics;
     assert_eq!(
-        (metrics.published.get(), metrics.duplicates.get()),
+        (
+            world.count_with(&PUBLISH_ACKS, &[("duplicate", "no")]),
+            world.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
+        ),
         (100, 100)
     );
     // Equal in everything but that they are two messages.
@@ -332,10 +316,9 @@ async fn nats_18_11_a_lost_acknowledgement_doubles_nothing(version: Version) {
     let relay = relay(&server).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sinks = vec![keeps("out", Target::Stream(StreamTarget::default()))];
-    let mut broker = broker_behind(&server, &relay);
-    broker.ping_interval = Duration::from_millis(300);
-    let world = World::start(broker, fabric, Vec::new(), sinks);
+    let sinks = vec![keeps("out", stream("ORDERS"))];
+    let broker = broker_behind(&server, &relay).with("nats.ping_interval = '300ms'");
+    let world = World::start(&broker, fabric, Vec::new(), sinks);
     world.here("out").await;
     relay.freeze_only(Direction::Down);
     let message = envelope("orders.new", "once");
@@ -344,7 +327,10 @@ async fn nats_18_11_a_lost_acknowledgement_doubles_nothing(version: Version) {
     relay.thaw();
     assert_eq!(push(&out, message).await, Outcome::Accepted);
     assert_eq!(
-        (client.kept("ORDERS").await, world.metrics.duplicates.get()),
+        (
+            client.kept("ORDERS").await,
+            world.count_with(&PUBLISH_ACKS, &[("duplicate", "yes")])
+        ),
         (1, 1)
     );
     world.stop().await;
@@ -359,8 +345,8 @@ async fn a_stream_stores_a_copy_again_after_its_duplicate_window(version: Versio
     client.api("STREAM.CREATE.S", config).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let sinks = vec![keeps("out", Target::Stream(StreamTarget::default()))];
-    let world = World::start(broker_of(&server), fabric, Vec::new(), sinks);
+    let sinks = vec![keeps("out", stream("S"))];
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), sinks);
     let message = envelope("s", "1");
     let resends = async {
         while client.kept("S").await < 2 {

@@ -7,15 +7,15 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_bridge::memory::IngressProbe;
+use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Refusal, WEIDA};
-use weida_nats::client::SubjectOrigin;
-use weida_nats::codec::QueueGroup;
+use weida_nats::metrics::RESERVED_META_REMOVED;
 use weida_testkit::eventually;
 
 use crate::with_both;
 use crate::world::{
-    PATIENCE, Server, Version, World, broker_of, client_of, envelope, next, publish_raw, push,
-    reads, serves, subject, warm_up, writes,
+    PATIENCE, Server, Version, World, broker_of, client_of, core, envelope, next, publish_raw,
+    push, reads, serves, warm_up, writes,
 };
 
 with_both! {
@@ -35,8 +35,8 @@ async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", SubjectOrigin::new(subject("tele.>")));
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    let source = reads("in", core("tele.>"));
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
@@ -67,14 +67,9 @@ async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Versio
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let mut from = SubjectOrigin::new(subject("tele.>"));
-    from.buffer_messages = 100;
-    let world = World::start(
-        broker_of(&server),
-        fabric,
-        vec![reads("in", from)],
-        Vec::new(),
-    );
+    let mut source = reads("in", core("tele.>"));
+    source.spec.buffer.0 = 100;
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
@@ -89,7 +84,7 @@ async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Versio
     assert!(eventually(|| probe.seen() - before == 100, PATIENCE).await);
     assert_eq!(next(&probe).await.payload, "0", "the oldest stay");
     assert_eq!(
-        world.metrics.connects.get(),
+        world.count(&BROKER_CONNECTS),
         1,
         "the server never had to wait"
     );
@@ -103,10 +98,9 @@ async fn nats_19_n03_gateways_of_one_group_share_the_messages(version: Version) 
     for _ in 0..2 {
         let fabric = MemoryFabric::new();
         probes.push(fabric.add_ingress("in", Outcome::Receipt));
-        let mut from = SubjectOrigin::new(subject("jobs.*"));
-        from.queue = QueueGroup::parse("gw").ok();
+        let from = core("jobs.*").with("queue = 'gw'");
         let world = World::start(
-            broker_of(&server),
+            &broker_of(&server),
             fabric,
             vec![reads("in", from)],
             Vec::new(),
@@ -161,16 +155,14 @@ async fn nats_19_n11_a_denied_subject_breaks_its_own_route(version: Version) {
         fabric.add_ingress(route, Outcome::Receipt);
     }
     let out = fabric.add_egress("out", 8);
-    let mut shared = SubjectOrigin::new(subject("secret.b"));
-    shared.queue = QueueGroup::parse("gw").ok();
+    let shared = core("secret.b").with("queue = 'gw'");
     let sources = vec![
-        reads("open", SubjectOrigin::new(subject("a.>"))),
-        reads("denied", SubjectOrigin::new(subject("secret.a"))),
+        reads("open", core("a.>")),
+        reads("denied", core("secret.a")),
         reads("shared", shared),
     ];
-    let mut broker = broker_of(&server);
-    broker.auth = crate::logins::password("gw", "pw");
-    let world = World::start(broker, fabric, sources, vec![writes("out")]);
+    let broker = broker_of(&server).with(&crate::logins::password("gw", "pw"));
+    let world = World::start(&broker, fabric, sources, vec![writes("out")]);
     world.here("open").await;
     let broken = |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("subscribe"));
     world.reaches("denied", broken).await;
@@ -191,9 +183,9 @@ async fn nats_19_n14_names_cross_and_come_back(version: Version) {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let out = fabric.add_egress("out", 8);
-    let source = reads("in", SubjectOrigin::new(subject("t.>")));
+    let source = reads("in", core("t.>"));
     let world = World::start(
-        broker_of(&server),
+        &broker_of(&server),
         fabric,
         vec![source],
         vec![writes("out")],
@@ -221,7 +213,7 @@ async fn nats_19_n14_names_cross_and_come_back(version: Version) {
         assert_eq!(back.topic.to_syntax(&WEIDA).unwrap(), topic);
         assert_eq!(back.meta.get("site"), Some("1"));
     }
-    assert_eq!(world.metrics.connects.get(), 2, "no connection was harmed");
+    assert_eq!(world.count(&BROKER_CONNECTS), 2, "no connection was harmed");
     world.stop().await;
 }
 
@@ -229,7 +221,7 @@ async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Versio
     let server = Server::start_with(version, "max_payload: 1000").await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
     let mut with_header = envelope("a", "x".repeat(990));
     with_header.meta.push("a", "b").unwrap();
     for (message, outcome) in [
@@ -243,7 +235,7 @@ async fn nats_19_n16_what_the_server_does_not_take_is_never_sent(version: Versio
     ] {
         assert_eq!(push(&out, message).await, outcome);
     }
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.count(&BROKER_CONNECTS), 1);
     world.stop().await;
 }
 
@@ -252,8 +244,8 @@ async fn malformed_header_costs_only_its_own_message(version: Version) {
     let fabric = MemoryFabric::new();
     fabric.keep_letters();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", SubjectOrigin::new(subject("a")));
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    let source = reads("in", core("a"));
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
@@ -264,7 +256,7 @@ async fn malformed_header_costs_only_its_own_message(version: Version) {
     let cause = DropCause::BadPayload;
     let ended = || counters().dropped.of(cause) + counters().dead_lettered.of(cause) == 1;
     assert!(eventually(ended, PATIENCE).await, "{:?}", counters());
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.count(&BROKER_CONNECTS), 1);
     world.stop().await;
 }
 
@@ -274,7 +266,7 @@ async fn nats_18_4_what_is_reported_before_the_end_arrived(version: Version) {
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", MESSAGES);
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
     world.here("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a").await.unwrap();
@@ -310,11 +302,11 @@ async fn nats_18_16_a_route_that_stands_still_holds_up_no_other(version: Version
     let answer = Outcome::Reply(Box::default());
     fabric.add_ingress("answers", answer);
     let sources = vec![
-        reads("slow", SubjectOrigin::new(subject("tele.>"))),
-        serves("answers", SubjectOrigin::new(subject("ask"))),
+        reads("slow", core("tele.>")),
+        serves("answers", core("ask")),
     ];
     let soon = Duration::from_millis(500);
-    let world = World::start_with(soon, broker_of(&server), fabric, sources, Vec::new());
+    let world = World::start_with(soon, &broker_of(&server), fabric, sources, Vec::new());
     world.here("slow").await;
     world.here("answers").await;
     slow.stall();
@@ -332,7 +324,7 @@ async fn nats_18_16_a_route_that_stands_still_holds_up_no_other(version: Version
         }
     };
     tokio::join!(floods, asks);
-    assert_eq!(world.metrics.connects.get(), 2);
+    assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;
 }
 
@@ -340,8 +332,8 @@ async fn nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer(version: Versi
     let server = Server::start(version).await;
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
-    let source = reads("in", SubjectOrigin::new(subject("a")));
-    let world = World::start(broker_of(&server), fabric, vec![source], Vec::new());
+    let source = reads("in", core("a"));
+    let world = World::start(&broker_of(&server), fabric, vec![source], Vec::new());
     world.here("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
@@ -355,7 +347,7 @@ async fn nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer(version: Versi
     assert_eq!(got.peer, None);
     let names: Vec<_> = got.meta.iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["user-id", "nats.subject"], "a label, and no more");
-    assert_eq!(world.metrics.reserved_meta_removed.get(), 2);
+    assert_eq!(world.count(&RESERVED_META_REMOVED), 2);
     world.stop().await;
 }
 
@@ -365,7 +357,7 @@ async fn nats_s8_32_a_subscriber_sees_the_headers_and_who_it_was() {
     let server = Server::start(Version::Current).await;
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
-    let world = World::start(broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
+    let world = World::start(&broker_of(&server), fabric, Vec::new(), vec![writes("out")]);
     world.here("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a.b").await.unwrap();

@@ -1,39 +1,50 @@
 //! A server process, a client beside ours, and a connector over a fabric in memory.
 
-use std::sync::Arc;
+use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryFabric, Outcome, Pattern, Route,
     RouteId, Template, Topic, WEIDA,
 };
 use weida_nats::NATS;
-use weida_nats::client::{
-    Broker, BrokerSink, BrokerSource, ConnectorConfig, NatsConnector, Origin, StreamOrigin,
-    SubjectOrigin, Target,
-};
-use weida_nats::codec::{ClientOp, Decoded, Decoder, Json, Limits, Op, Publish, ServerOp, Subject};
-use weida_nats::metrics::BrokerMetrics;
 use weida_testkit::eventually;
+use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Json, Limits, Op, Publish, ServerOp};
 
 pub(crate) use weida_testkit::{NatsServer as Server, NatsVersion as Version};
 
-/// Longest that a step may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) use crate::support::{PATIENCE, Table};
+use crate::support::{RouteEnd, Running, spec};
 
-/// The broker that a server is, with short waits.
-pub(crate) fn broker_of(server: &Server) -> Broker {
-    let mut broker = Broker::new("n", server.url().parse().unwrap());
-    broker.reconnect.max = Duration::from_secs(1);
-    broker
+/// Returns the broker table for a server, with short reconnect delays.
+pub(crate) fn broker_of(server: &Server) -> Table {
+    cluster_of(std::slice::from_ref(server))
+}
+
+pub(crate) fn cluster_of(servers: &[Server]) -> Table {
+    let urls: Vec<String> = servers.iter().map(Server::url).collect();
+    Table::new(&format!("url = {urls:?}\nreconnect.max = '1s'"))
+}
+
+/// Returns a `from` table for a core subject.
+pub(crate) fn core(subject: &str) -> Table {
+    Table::new(&format!("subject = '{subject}'"))
+}
+
+/// Returns a `from` table for an existing consumer.
+pub(crate) fn durable(stream: &str, consumer: &str) -> Table {
+    Table::new(&format!("stream = '{stream}'\nconsumer = '{consumer}'"))
+}
+
+/// Returns a `to` table for a stream.
+pub(crate) fn stream(name: &str) -> Table {
+    Table::new(&format!("expect_stream = '{name}'"))
 }
 
 pub(crate) async fn client_of(server: &Server) -> Client {
@@ -135,18 +146,24 @@ impl Client {
 /// A running connector with one broker.
 pub(crate) struct World {
     pub(crate) fabric: MemoryFabric,
-    pub(crate) metrics: Arc<BrokerMetrics>,
-    stop: CancellationToken,
-    tasks: JoinSet<()>,
+    running: Running,
+}
+
+impl Deref for World {
+    type Target = Running;
+
+    fn deref(&self) -> &Running {
+        &self.running
+    }
 }
 
 impl World {
     /// The routes have to be in the fabric already. A stop lasts until everything is done.
     pub(crate) fn start(
-        broker: Broker,
+        broker: &Table,
         fabric: MemoryFabric,
-        sources: Vec<BrokerSource>,
-        sinks: Vec<BrokerSink>,
+        sources: Vec<RouteEnd>,
+        sinks: Vec<RouteEnd>,
     ) -> Self {
         Self::start_with(PATIENCE * 2, broker, fabric, sources, sinks)
     }
@@ -154,29 +171,13 @@ impl World {
     /// A stop waits for so long at most.
     pub(crate) fn start_with(
         drain_timeout: Duration,
-        broker: Broker,
+        broker: &Table,
         fabric: MemoryFabric,
-        sources: Vec<BrokerSource>,
-        sinks: Vec<BrokerSink>,
+        sources: Vec<RouteEnd>,
+        sinks: Vec<RouteEnd>,
     ) -> Self {
-        let config = ConnectorConfig {
-            brokers: vec![broker],
-            sources,
-            sinks,
-            drain_timeout,
-        };
-        let connector = NatsConnector::new(config, Arc::new(fabric.clone())).unwrap();
-        let metrics = Arc::clone(&connector.metrics()[0].1);
-        let stop = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let stopped = stop.clone();
-        tasks.spawn(async move { connector.run(stopped).await.unwrap() });
-        Self {
-            fabric,
-            metrics,
-            stop,
-            tasks,
-        }
+        let running = Running::start(&spec(broker, sources, sinks, drain_timeout), &fabric);
+        Self { fabric, running }
     }
 
     /// Waits until a route says this of its end at the broker.
@@ -193,13 +194,11 @@ impl World {
 
     /// Ends it as SIGKILL would: whatever was in its hands is gone.
     pub(crate) fn kill(self) {
-        drop(self.tasks);
+        drop(self.running);
     }
 
-    pub(crate) async fn stop(mut self) {
-        self.stop.cancel();
-        let ended = timeout(PATIENCE, self.tasks.join_next()).await;
-        ended.unwrap().unwrap().unwrap();
+    pub(crate) async fn stop(self) {
+        self.running.stop().await;
     }
 }
 
@@ -218,77 +217,64 @@ fn route(id: &str, pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> 
     }
 }
 
-fn source(route: Route, from: Origin) -> BrokerSource {
-    BrokerSource {
-        route,
-        broker: "n".into(),
-        from,
-    }
-}
-
 /// Reads a subject.
-pub(crate) fn reads(id: &str, from: SubjectOrigin) -> BrokerSource {
+pub(crate) fn reads(id: &str, from: Table) -> RouteEnd {
     let route = route(id, Pattern::Push, DeliveryClass::AtMostOnce, AckOn::Receipt);
-    source(route, Origin::Subject(from))
+    RouteEnd::new(route, from)
 }
 
 /// Answers what is asked at a subject.
-pub(crate) fn serves(id: &str, from: SubjectOrigin) -> BrokerSource {
+pub(crate) fn serves(id: &str, from: Table) -> RouteEnd {
     let route = route(
         id,
         Pattern::Request,
         DeliveryClass::AtMostOnce,
         AckOn::Reply,
     );
-    source(route, Origin::Subject(from))
+    RouteEnd::new(route, from)
 }
 
 /// Reads a stream.
-pub(crate) fn consumes(id: &str, from: StreamOrigin) -> BrokerSource {
+pub(crate) fn consumes(id: &str, from: Table) -> RouteEnd {
     let route = route(
         id,
         Pattern::Push,
         DeliveryClass::AtLeastOnce,
         AckOn::Receipt,
     );
-    source(route, Origin::Stream(from))
+    RouteEnd::new(route, from)
 }
 
 /// Reads a bucket.
-pub(crate) fn watches(id: &str, bucket: &str, keys: &str) -> BrokerSource {
+pub(crate) fn watches(id: &str, bucket: &str, keys: &str) -> RouteEnd {
     let route = route(id, Pattern::Publish, DeliveryClass::AtMostOnce, AckOn::Sent);
-    let from = Origin::Bucket {
-        bucket: bucket.into(),
-        keys: subject(keys),
-    };
-    source(route, from)
+    RouteEnd::new(
+        route,
+        Table::new(&format!("bucket = '{bucket}'\nwatch = '{keys}'")),
+    )
 }
 
 /// Writes to subjects, and waits until the server has read a message.
-pub(crate) fn writes(id: &str) -> BrokerSink {
+pub(crate) fn writes(id: &str) -> RouteEnd {
     let route = route(id, Pattern::Pull, DeliveryClass::AtMostOnce, AckOn::Receipt);
-    BrokerSink::new(route, "n", Target::Subject)
+    RouteEnd::new(route, Table::default())
 }
 
 /// Writes into a stream or bucket.
-pub(crate) fn keeps(id: &str, to: Target) -> BrokerSink {
+pub(crate) fn keeps(id: &str, to: Table) -> RouteEnd {
     let route = route(
         id,
         Pattern::Pull,
         DeliveryClass::AtLeastOnce,
         AckOn::Accepted,
     );
-    BrokerSink::new(route, "n", to)
+    RouteEnd::new(route, to)
 }
 
 /// Asks there what weida peers ask here.
-pub(crate) fn asks(id: &str, to: Target) -> BrokerSink {
+pub(crate) fn asks(id: &str, to: Table) -> RouteEnd {
     let route = route(id, Pattern::Reply, DeliveryClass::AtMostOnce, AckOn::Reply);
-    BrokerSink::new(route, "n", to)
-}
-
-pub(crate) fn subject(text: &str) -> Subject {
-    Subject::parse(text).unwrap()
+    RouteEnd::new(route, to)
 }
 
 pub(crate) fn envelope(topic: &str, payload: impl Into<Bytes>) -> Envelope {
@@ -318,7 +304,7 @@ pub(crate) async fn publish_raw(server: &Server, subject: &str, headers: &[u8], 
         .await
         .unwrap();
     let publish = ClientOp::Publish(Publish {
-        subject: self::subject(subject),
+        subject: subject.to_owned(),
         reply: None,
         headers: Some(Bytes::copy_from_slice(headers)),
         payload: Bytes::copy_from_slice(payload),

@@ -1,573 +1,377 @@
-//! The adapter's whole public face: make, bind, run.
+//! Implements [`Adapter`] for ZeroMQ listeners and brokers.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::marker::PhantomData;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
-use weida_bridge::{DeliveryClass, Fabric, Pattern};
+use tracing::warn;
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::{
+    Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
+    GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Limits, ListenerConfig};
+use zeroize::Zeroizing;
 
-use super::config::{Config, Side, SocketConfig, SocketPattern};
-use super::demand::Subscriptions;
-use super::door::{Door, Judge};
-use super::error::{BindError, ConfigError, RunError};
-use super::grants::Grant;
-use super::intake::{Intake, OVERHEAD_BYTES};
-use super::metrics::SocketMetrics;
-use super::publisher::Publisher;
-use super::puller::Puller;
-use super::pusher::Pusher;
-use super::reload::{NextJob, ReloadHandle};
-use super::requests::Requests;
-use super::sink::{Sink, Sinks};
-use super::station::{RouteEnds, Station};
-use super::subscriber::Subscriber;
-use super::workers::Workers;
-use crate::context::{Context, lock};
-use crate::endpoint::{Endpoint, Role};
-use crate::engine::listen::open_tcp;
-use crate::error::Error;
-use crate::options::{DuplicatePolicy, SocketOptions};
-use crate::socket::handle::Handle;
-use crate::zmtp::SocketType;
+use super::check::{self, parse_key};
+use super::config::{Curve, Options, PrefixMatch, Sink, Source};
+use super::settings::{Auth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
+use super::{SocketPattern, ZmqSocket, ends, metrics, setup};
+use crate::{CurveKey, CurveSecret, Keepalive, Security, SocketOptions};
 
-/// Longest that a closed socket goes on sending, whatever its `linger`: clients are told in the last second of a drain.
-const LAST_LINGER: Duration = Duration::from_secs(1);
+/// The bounds of a listener's default `max_sessions`.
+const MIN_PEERS: usize = 16;
+const MAX_PEERS: usize = 4096;
+/// The memory that a peer uses apart from its queues.
+const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
 
-/// ZeroMQ sockets with their routes, ready to be bound.
+/// Returns the adapters for ZeroMQ listeners and brokers.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![
+        AnyAdapter::new::<Zmq<ListenerConfig>>(),
+        AnyAdapter::new::<Zmq<BrokerConfig>>(),
+    ]
+}
+
+/// The adapter for listeners or for brokers, depending on `R`.
 #[derive(Debug)]
-pub struct ZmqAdapter {
-    works: Vec<Work>,
-    drain: Duration,
-}
+pub(super) struct Zmq<R>(PhantomData<R>);
 
-/// One socket and what it does.
-#[derive(Debug)]
-struct Work {
-    station: Arc<Station>,
-    job: Job,
-    next: Arc<NextJob>,
-}
+/// The differences between a listener and a broker.
+pub(super) trait SocketRole: Role {
+    const SETUP: Option<&'static BrokerSetup> = None;
+    const WATCHED: &'static [WatchedCounter] = &[];
 
-#[derive(Debug)]
-pub(super) enum Job {
-    /// Configured, and no route uses it: it is served all the same, so that its peers see who is there.
-    Idle,
-    Subscriber(Box<Subscriber>),
-    Publisher(Box<Publisher>),
-    Puller(Box<Puller>),
-    Pusher(Box<Pusher>),
-    Requests(Box<Requests>),
-    Workers(Box<Workers>),
-}
+    fn check(
+        instance: &mut Instance<Zmq<Self>>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps;
 
-impl ZmqAdapter {
-    /// Checks everything and opens nothing.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] with the first reason found.
-    pub fn new(config: Config, fabric: Arc<dyn Fabric>) -> Result<Self, ConfigError> {
-        config.check()?;
-        let grants: Arc<[Grant]> = config.grants.clone().into();
-        let mut works = Vec::new();
-        for socket in &config.sockets {
-            let station = Arc::new(station(&config, socket, &fabric, &grants)?);
-            let (job, ends) = job(&config, &station, &*fabric)?;
-            station.update_routes(|routes| *routes = ends);
-            let next = Arc::default();
-            works.push(Work { station, job, next });
-        }
-        Ok(Self {
-            works,
-            drain: config.drain_timeout,
-        })
-    }
+    /// Applies the keys of this role to the socket options, and returns the side.
+    fn configure(
+        spec: &ComponentSpec<Zmq<Self>>,
+        options: &mut SocketOptions,
+    ) -> Result<Side, ComponentError>;
 
-    /// Counters of every socket, by name. They outlive the adapter.
-    #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<SocketMetrics>)> {
-        let of = |work: &Work| {
-            let station = &work.station;
-            (
-                Arc::clone(&station.config.name),
-                Arc::clone(&station.metrics),
-            )
-        };
-        self.works.iter().map(of).collect()
-    }
-
-    /// Returns a handle that replaces the routes of `socket`.
-    #[must_use]
-    pub fn reload_handle(&self, socket: &str) -> Option<ReloadHandle> {
-        let mut works = self.works.iter();
-        let work = works.find(|work| *work.station.config.name == *socket)?;
-        Some(ReloadHandle {
-            station: Arc::downgrade(&work.station),
-            next: Arc::downgrade(&work.next),
-        })
-    }
-
-    /// Binds every listener and begins to connect everything else; nothing is taken from peers yet.
-    ///
-    /// # Errors
-    ///
-    /// [`BindError`] for the first endpoint that cannot be used; nothing stays bound then.
-    pub async fn bind(self) -> Result<Bound, BindError> {
-        self.bind_with(|_| None).await
-    }
-
-    /// As [`bind`](Self::bind), with sockets that listen already: `given` is asked for each endpoint.
-    ///
-    /// # Errors
-    ///
-    /// As [`bind`](Self::bind).
-    #[expect(
-        clippy::unused_async,
-        reason = "the shape all adapters share; it needs the runtime around it"
-    )]
-    pub async fn bind_with(
-        mut self,
-        mut given: impl FnMut(&str) -> Option<std::net::TcpListener>,
-    ) -> Result<Bound, BindError> {
-        let mut bound = Vec::new();
-        for work in &mut self.works {
-            match &mut work.job {
-                Job::Subscriber(job) => job.open(),
-                Job::Publisher(job) => job.open(),
-                _ => {}
-            }
-            let station = &work.station;
-            let failed = |endpoint: &str| {
-                let (socket, endpoint) = (Arc::clone(&station.config.name), endpoint.to_owned());
-                move |source| BindError {
-                    socket,
-                    endpoint,
-                    source,
-                }
-            };
-            for endpoint in &station.config.bind {
-                let at = match given(endpoint) {
-                    Some(listener) => station.socket.bind_listener(listener),
-                    None => station.socket.bind(endpoint),
-                };
-                let at = at.map_err(failed(endpoint))?;
-                info!(
-                    listener = &*station.config.name,
-                    at = at.as_str(),
-                    "listening"
-                );
-                bound.push(BoundAddr {
-                    socket: Arc::clone(&station.config.name),
-                    at: at.as_str().to_owned(),
-                });
-            }
-            for endpoint in &station.config.connect {
-                let connected = station.socket.connect(endpoint, None);
-                connected.map_err(failed(endpoint))?;
-            }
-        }
-        Ok(Bound {
-            adapter: self,
-            bound,
-        })
-    }
-
-    /// Binds, serves, drains, returns.
-    ///
-    /// # Errors
-    ///
-    /// [`RunError`] when an endpoint cannot be used or a task ends by itself.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped, every connection is cut and every task ends.
-    pub async fn run(self, stop: CancellationToken) -> Result<Drained, RunError> {
-        self.bind().await?.run(stop).await
-    }
-}
-
-/// Opens the TCP socket of an endpoint for [`ZmqAdapter::bind_with`]: whoever keeps a copy of it keeps the address, whatever becomes
-/// of the adapter. `None` for an endpoint that is no TCP address.
-///
-/// # Errors
-///
-/// What the system says, or what is wrong with the endpoint.
-pub fn listen_at(
-    endpoint: &str,
-    options: &SocketOptions,
-) -> Result<Option<std::net::TcpListener>, Error> {
-    match Endpoint::parse(endpoint, Role::Bind)? {
-        Endpoint::Tcp(tcp) => open_tcp(&tcp, endpoint, options).map(|(listener, _)| Some(listener)),
-        Endpoint::Ipc(_) | Endpoint::Inproc(_) => Ok(None),
-    }
-}
-
-/// Sockets that are open and wait for [`run`](Self::run).
-#[derive(Debug)]
-pub struct Bound {
-    adapter: ZmqAdapter,
-    bound: Vec<BoundAddr>,
-}
-
-/// Where one socket accepts peers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BoundAddr {
-    /// The socket's name.
-    pub socket: Arc<str>,
-    /// The endpoint, with the port that the system gave.
-    pub at: String,
-}
-
-impl BoundAddr {
-    /// The address of a TCP endpoint.
-    #[must_use]
-    pub fn ip(&self) -> Option<SocketAddr> {
-        self.at.strip_prefix("tcp://")?.parse().ok()
-    }
-}
-
-/// How a stop went.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Drained {
-    /// Connections that were cut before everything for them was sent.
-    pub cut_connections: usize,
-}
-
-impl Bound {
-    /// Bound endpoints, in the order of the configuration.
-    #[must_use]
-    pub fn local_addrs(&self) -> &[BoundAddr] {
-        &self.bound
-    }
-
-    /// Counters of every socket, by name.
-    #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<SocketMetrics>)> {
-        self.adapter.metrics()
-    }
-
-    /// Serves until `stop`, then drains and reports. [zmq 17.3 L12]
-    ///
-    /// Stop order: nothing more is taken from peers, what routes still owe them is awaited, what is queued for them is sent
-    /// within `linger`, then whatever is left is cut.
-    ///
-    /// # Errors
-    ///
-    /// [`RunError::Ended`] when the task of a socket ends by itself; the others are drained first.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped, every connection is cut and every task ends.
-    pub async fn run(self, stop: CancellationToken) -> Result<Drained, RunError> {
-        let ZmqAdapter { works, drain } = self.adapter;
-        let stop = stop.child_token();
-        let stations: Vec<_> = works.iter().map(|it| Arc::clone(&it.station)).collect();
-        let deadline = Arc::new(OnceLock::new());
-        let mut working = JoinSet::new();
-        let mut watching = JoinSet::new();
-        for Work { station, job, next } in works {
-            watching.spawn(async move { station.watch().await });
-            let deadline = Arc::clone(&deadline);
-            // The first who asks after the stop sets the end for all.
-            let until = move || *deadline.get_or_init(|| Instant::now() + drain);
-            working.spawn(job.run_with_reloads(next, stop.clone(), until));
-        }
-        let mut verdict = Ok(());
-        loop {
-            let ended = tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                Some(ended) = working.join_next(), if !working.is_empty() => ended,
-                Some(ended) = watching.join_next(), if !watching.is_empty() => ended,
-            };
-            // A route that nobody serves any more would look idle for ever.
-            let panicked = ended.as_ref().err().map(tracing::field::display);
-            error!(panicked, "socket task exited unexpectedly");
-            verdict = Err(RunError::Ended);
-            stop.cancel();
-        }
-        let until = *deadline.get_or_init(|| Instant::now() + drain);
-        let _late: Result<(), _> = tokio::time::timeout_at(until, async {
-            while working.join_next().await.is_some() {}
-        })
-        .await;
-        working.shutdown().await;
-        let mut drained = Drained::default();
-        let mut closing = JoinSet::new();
-        for station in stations {
-            let linger = station.config.options.linger.min(LAST_LINGER);
-            closing.spawn(async move { station.context.shutdown(linger).await });
-        }
-        while let Some(cut) = closing.join_next().await {
-            drained.cut_connections += cut.unwrap_or_default();
-        }
-        verdict.map(|()| drained)
-    }
-}
-
-impl Job {
-    /// Runs until `stop`. At a reload, the current job finishes before the next one starts.
-    async fn run_with_reloads(
-        mut self,
-        next: Arc<NextJob>,
-        stop: CancellationToken,
-        until: impl Fn() -> Instant + Clone + Send + Sync + 'static,
-    ) {
-        loop {
-            let replaced = stop.child_token();
-            let mut running = pin!(self.run(replaced.clone(), &stop, until.clone()));
-            self = tokio::select! {
-                biased;
-                job = next.take() => job,
-                _ = &mut running => return,
-            };
-            replaced.cancel();
-            if let (Some(previous), Self::Pusher(job)) = (running.await, &mut self) {
-                job.take_over(previous);
-            }
-        }
-    }
-
-    /// Runs until `stop`, which a reload or `shutdown` cancels. Returns a pusher for the next job
-    /// to take over.
-    async fn run(
-        self,
-        stop: CancellationToken,
-        shutdown: &CancellationToken,
-        until: impl Fn() -> Instant + Send + Sync + 'static,
-    ) -> Option<Pusher> {
-        match self {
-            Self::Idle => stop.cancelled().await,
-            Self::Subscriber(job) => job.run(stop).await,
-            Self::Publisher(job) => job.run(stop).await,
-            Self::Puller(job) => job.run(stop, shutdown).await,
-            Self::Pusher(mut job) => {
-                job.run(stop).await;
-                return Some(*job);
-            }
-            Self::Requests(job) => job.run(stop, until).await,
-            Self::Workers(job) => job.run(stop, until).await,
-        }
+    /// Returns the socket's own `max_message_bytes`.
+    fn max_message_bytes(&self) -> Option<usize> {
         None
     }
+
+    /// Removes the `max_message_bytes` that the gateway has derived from the routes.
+    fn clear_derived_limit(&mut self) {}
 }
 
-impl Config {
-    /// Finds what [`ZmqAdapter::new`] would refuse, without a fabric: pairs that are none, promises that nobody keeps, messages
-    /// that two want, options that do not go together. [zmq 17.2]
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] with the first reason found.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        check(self)?;
-        for socket in &self.sockets {
-            let checked = options(socket).validate(socket.pattern.socket_type());
-            checked.map_err(|source| ConfigError::Socket {
-                socket: Arc::clone(&socket.name),
-                source,
-            })?;
+impl SocketRole for ListenerConfig {
+    const WATCHED: &'static [WatchedCounter] = &[WatchedCounter {
+        metric: metrics::LOST,
+        labels: &[("cause", "queue_full")],
+        log: |listener, copies| {
+            warn!(
+                code = "ZMQ002",
+                listener, copies, "dropped messages for a slow ZeroMQ subscriber"
+            );
+        },
+    }];
+
+    fn check(
+        instance: &mut Instance<Zmq<Self>>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (common, options) = (&instance.common, &mut instance.options);
+        let caps = check::listener(common, options, &instance.section, out);
+        let limit = common.max_message_bytes();
+        let limit = limit.unwrap_or_else(|| settings.limits.max_message_bytes.get());
+        let budget = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
+        let peers = usize::try_from(budget / peer_bytes(options, limit)).unwrap_or(usize::MAX);
+        let peers = peers.clamp(MIN_PEERS, MAX_PEERS);
+        InstanceCaps {
+            default_max_sessions: Some(peers.min(settings.limits.max_sessions.get())),
+            ..caps
         }
-        Ok(())
+    }
+
+    fn configure(
+        spec: &ComponentSpec<Zmq<Self>>,
+        socket: &mut SocketOptions,
+    ) -> Result<Side, ComponentError> {
+        let (common, options) = (&spec.instance().common, &spec.instance().options);
+        socket.max_peers = common.max_sessions.map_or(MAX_PEERS, |max| max.get());
+        socket.max_accepts_per_second = spec.settings.limits.new_connections_per_second.as_u32();
+        socket.refuse_hold_down = options.zmq.refuse_hold_down.map(|time| time.get());
+        if let Some(timeout) = common.handshake_timeout {
+            socket.handshake_ivl = timeout.get();
+        }
+        Ok(Side::Listener(match &options.curve {
+            Some(curve) => Auth::Curve {
+                secret: secret_key(curve)?,
+                allowed: options.allowed_keys.clone(),
+            },
+            None if options.plain => Auth::Plain,
+            None => Auth::Anonymous,
+        }))
+    }
+
+    fn max_message_bytes(&self) -> Option<usize> {
+        self.max_message_bytes.map(|size| size.get())
+    }
+
+    fn clear_derived_limit(&mut self) {
+        self.max_message_bytes = None;
     }
 }
 
-fn check(config: &Config) -> Result<(), ConfigError> {
-    for (at, socket) in config.sockets.iter().enumerate() {
-        if config.sockets[..at].iter().any(|it| it.name == socket.name) {
-            let socket = Arc::clone(&socket.name);
-            return Err(ConfigError::Twice { socket });
-        }
+impl SocketRole for BrokerConfig {
+    const SETUP: Option<&'static BrokerSetup> = Some(&setup::SETUP);
+
+    fn check(
+        instance: &mut Instance<Zmq<Self>>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        check::broker(
+            &instance.common,
+            &mut instance.options,
+            &instance.section,
+            out,
+        );
+        InstanceCaps::default()
     }
-    let mut taken: Vec<&Arc<str>> = Vec::new();
-    let ingress = config
-        .ingress
-        .iter()
-        .map(|end| (&end.route, &end.socket, true));
-    let egress = config
-        .egress
-        .iter()
-        .map(|end| (&end.route, &end.socket, false));
-    for (route, name, is_source) in ingress.chain(egress) {
-        let id = || route.id.clone();
-        let Some(socket) = config.sockets.iter().find(|it| it.name == *name) else {
-            return Err(ConfigError::NoSocket {
-                route: id(),
-                socket: Arc::clone(name),
-            });
+
+    fn configure(
+        spec: &ComponentSpec<Zmq<Self>>,
+        socket: &mut SocketOptions,
+    ) -> Result<Side, ComponentError> {
+        let (common, options) = (&spec.instance().common, &spec.instance().options);
+        let (min, max) = (common.reconnect.min.get(), common.reconnect.max.get());
+        (socket.reconnect_ivl, socket.reconnect_ivl_max) = (Some(min), max.max(min));
+        let timeout = common.connect_timeout.map(|time| time.get());
+        socket.connect_timeout = timeout.unwrap_or(Duration::from_secs(10));
+        socket.routing_id = options.zmq.routing_id.clone().map(Into::into);
+        socket.probe_router = options.zmq.probe_router;
+        socket.security = match (&options.curve, &common.username, &common.password) {
+            (Some(curve), ..) => Security::CurveClient {
+                secret: secret_key(curve)?,
+                server: CurveKey(*required_key(curve.server_key.as_deref())?),
+            },
+            (None, Some(user), Some(password)) => Security::PlainClient {
+                user: user.clone().into(),
+                password: Zeroizing::new(password.expose().as_bytes().to_vec()),
+            },
+            (None, ..) => Security::Null,
         };
-        let (fits, role): (&[Pattern], _) = match (is_source, route.is_request) {
-            (true, false) => (&[Pattern::Publish, Pattern::Push], "a source of messages"),
-            (true, true) => (&[Pattern::Request], "a source of requests"),
-            (false, false) => (
-                &[Pattern::Subscribe, Pattern::Pull],
-                "a destination of messages",
-            ),
-            (false, true) => (&[Pattern::Reply], "a destination of requests"),
-        };
-        if !fits.contains(&socket.pattern.joins()) {
-            return Err(ConfigError::Role {
-                route: id(),
-                socket: socket.pattern.as_str(),
-                role,
-            });
-        }
-        if route.delivery != DeliveryClass::AtMostOnce {
-            return Err(ConfigError::Promise { route: id() });
-        }
-        if socket.pattern.has_one_taker() {
-            if taken.contains(&name) {
-                return Err(ConfigError::Taken {
-                    route: id(),
-                    socket: Arc::clone(name),
-                });
+        Ok(Side::Broker)
+    }
+}
+
+impl<R: SocketRole> Adapter for Zmq<R> {
+    const PROTOCOL: &'static str = "zmq";
+    const TITLE: &'static str = "ZeroMQ";
+    const SCHEMES: &'static [&'static str] = &["tcp", "ipc"];
+    const SYSTEM: &'static str = "zeromq";
+    const SETUP: Option<&'static BrokerSetup> = R::SETUP;
+    const WATCHED: &'static [WatchedCounter] = R::WATCHED;
+
+    type Role = R;
+    type Options = Options;
+    type Source = Source;
+    type Sink = Sink;
+    type Component = ZmqSocket;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        R::check(instance, settings, out)
+    }
+
+    fn source_exchange(_source: &Source, cx: &EndContext<'_, Self>) -> Exchange {
+        ends::exchange(cx.instance().options.pattern, true)
+    }
+
+    fn sink_exchange(_sink: &Sink, cx: &EndContext<'_, Self>) -> Exchange {
+        ends::exchange(cx.instance().options.pattern, false)
+    }
+
+    fn source_caps(
+        source: &mut Source,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        ends::source(source, cx, out)
+    }
+
+    fn sink_caps(sink: &mut Sink, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SinkCaps {
+        ends::sink(sink, cx, out)
+    }
+
+    /// Only a SUB socket can feed several routes, and it gives each a copy.
+    fn receive_same(one: &Source, other: &Source) -> bool {
+        one == other
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for spec in specs {
+            ends::check_routes(spec, out);
+            // Otherwise, removing the route with the largest limit would close the socket.
+            for instance in &mut spec.instances {
+                if !instance.section.has("max_message_bytes") {
+                    instance.common.clear_derived_limit();
+                }
             }
-            taken.push(name);
         }
     }
-    Ok(())
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        let used = |limits: &Limits| {
+            let connections = (
+                limits.max_connections_per_ip,
+                limits.new_connections_per_second,
+            );
+            let filters = (limits.max_filters_per_session, limits.max_filters_total);
+            (limits.max_message_bytes, connections, filters)
+        };
+        current.drain_timeout == next.drain_timeout && used(&current.limits) == used(&next.limits)
+    }
+
+    fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
+        let Ok(socket) = socket_settings(spec) else {
+            return 0;
+        };
+        let peers = match socket.bind.is_empty() {
+            true => socket.connect.len(),
+            false => socket.options.max_peers,
+        };
+        peer_bytes(&spec.instance().options, socket.max_message_bytes).saturating_mul(peers as u64)
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(ZmqSocket, Task), ComponentError> {
+        ZmqSocket::build(socket_settings(spec)?, &socket_routes(spec), &cx)
+    }
 }
 
-fn station(
-    config: &Config,
-    socket: &SocketConfig,
-    fabric: &Arc<dyn Fabric>,
-    grants: &Arc<[Grant]>,
-) -> Result<Station, ConfigError> {
-    let is_listener = matches!(socket.side, Side::Listener(_));
-    let metrics = Arc::new(SocketMetrics::new(is_listener, Instant::now()));
-    let context = Context::new();
-    let door = match &socket.side {
-        Side::Broker => None,
-        Side::Listener(auth) => {
-            let door = Arc::new(Door {
-                listener: Arc::clone(&socket.name),
-                pattern: socket.pattern,
-                auth: auth.clone(),
-                grants: Arc::clone(grants),
-                limits: config.limits,
-                pressure: fabric.pressure(),
-                metrics: Arc::clone(&metrics),
-                socket: OnceLock::new(),
-            });
-            context.set_zap_handler(Judge(Arc::clone(&door)));
-            Some(door)
-        }
-    };
-    let kind = socket.pattern.socket_type();
-    let handle = Handle::new(&context, kind, options(socket)).map_err(|source| {
-        let socket = Arc::clone(&socket.name);
-        ConfigError::Socket { socket, source }
-    })?;
-    // `Station::dial_again` retries refused endpoints, so a refusal must not end the socket's task.
-    lock(&handle.shared.core).owner_reconnects = true;
-    // Subscribers and PULL peers send no messages that a route could dead-letter.
-    lock(&handle.shared.core).truncates = !matches!(kind, SocketType::XPub | SocketType::Push);
-    metrics.reads(&handle.shared);
-    if let Some(door) = door {
-        let _: Result<(), _> = door.socket.set(Arc::downgrade(&handle.shared)); // there is one
-    }
-    Ok(Station {
-        config: socket.clone(),
-        early_events: Mutex::new(Some(handle.monitor(u32::MAX))),
-        socket: handle,
-        metrics,
-        fabric: Arc::clone(fabric),
-        grants: Arc::clone(grants),
-        routes: Mutex::default(),
-        next_sinks: Arc::default(),
-        context,
-        known: Mutex::new(HashMap::new()),
+/// Returns the memory that one peer can use: a full queue and one more message per direction.
+const fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
+    2 * (options.zmq.queue_bytes.as_u64() + max_message_bytes as u64) + PEER_OVERHEAD_BYTES
+}
+
+/// Returns the socket's own size limit, or else one that no route exceeds.
+pub(super) fn max_message_bytes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> usize {
+    spec.instance()
+        .common
+        .max_message_bytes()
+        .unwrap_or_else(|| {
+            let sources = spec.sources.iter().map(|end| &end.spec);
+            let routes = sources.chain(spec.sinks.iter().map(|end| &end.spec));
+            let limits = routes.map(|route| route.route.max_message_bytes);
+            limits.fold(spec.settings.limits.max_message_bytes.get(), usize::max)
+        })
+}
+
+fn socket_settings<R: SocketRole>(
+    spec: &ComponentSpec<Zmq<R>>,
+) -> Result<SocketSettings, ComponentError> {
+    let instance = spec.instance();
+    let mut options = socket_options(&instance.options);
+    Ok(SocketSettings {
+        name: instance.name.clone(),
+        pattern: instance.options.pattern,
+        side: R::configure(spec, &mut options)?,
+        bind: instance.options.bind_endpoints.clone(),
+        connect: instance.options.connect_endpoints.clone(),
+        options,
+        max_message_bytes: max_message_bytes(spec),
+        acl: spec.acl.clone(),
+        limits: spec.settings.limits.clone(),
+        drain_timeout: spec.settings.drain_timeout,
     })
 }
 
-/// The options as configured, with those that the bridge decides itself.
-fn options(socket: &SocketConfig) -> SocketOptions {
-    let mut options = socket.options.clone();
-    options.max_message_bytes = (socket.max_message_bytes + OVERHEAD_BYTES) as u64;
-    if let Side::Listener(auth) = &socket.side {
-        options.security = auth.security();
-        // With a domain the handler is asked for NULL too.
-        "weida".clone_into(&mut options.zap_domain);
+fn socket_options(options: &Options) -> SocketOptions {
+    use SocketPattern::{Pub, Push, XPub};
+    let tuning = &options.zmq;
+    // A libzmq peer at its high-water mark stops reading, so it answers no pings although it is
+    // alive. Sockets that can fill a peer's queue rely on TCP keepalive instead.
+    let fills_peer = matches!(options.pattern, Pub | XPub | Push);
+    let heartbeat = Duration::from_secs(if fills_peer { 0 } else { 10 });
+    SocketOptions {
+        send_hwm: tuning.sndhwm.get(),
+        recv_hwm: tuning.rcvhwm.get(),
+        queue_bytes: tuning.queue_bytes.get(),
+        linger: tuning.linger.get(),
+        heartbeat_ivl: tuning.heartbeat_ivl.map_or(heartbeat, |time| time.get()),
+        heartbeat_timeout: tuning.heartbeat_timeout.map(|time| time.get()),
+        backlog: tuning.backlog.as_u16().into(),
+        ipv6: tuning.ipv6,
+        send_buffer_bytes: tuning.sndbuf.map(|size| size.get()),
+        recv_buffer_bytes: tuning.rcvbuf.map(|size| size.get()),
+        keepalive: Keepalive {
+            enabled: Some(true),
+            idle: Some(tuning.tcp_keepalive_idle.get()),
+            interval: Some(Duration::from_secs(5)),
+            count: Some(3),
+        },
+        ..SocketOptions::default()
     }
-    match socket.pattern {
-        // Nobody gets a message before his subscription is allowed.
-        SocketPattern::Pub | SocketPattern::XPub => options.xpub_manual = true,
-        // Work for somebody who is not there would wait for him while others are idle.
-        SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req => {
-            options.immediate = true
-        }
-        // Whoever proves the same key may take its id over; a claim alone takes nothing. [weida S8-34]
-        SocketPattern::Router | SocketPattern::Rep => {
-            options.router_duplicate = DuplicatePolicy::HandoverIfSameKey;
-        }
-        _ => {}
-    }
-    options
 }
 
-/// Attaches to the routes of a socket.
-pub(super) fn job(
-    config: &Config,
-    station: &Arc<Station>,
-    fabric: &dyn Fabric,
-) -> Result<(Job, RouteEnds), ConfigError> {
-    let socket = &station.config;
-    let ingress = config
-        .ingress
-        .iter()
-        .filter(|end| end.socket == socket.name);
-    let intakes = ingress.map(|end| Intake::new(end.clone(), socket, fabric));
-    let mut intakes = intakes.collect::<Result<Vec<_>, _>>()?;
-    let egress = config.egress.iter().filter(|end| end.socket == socket.name);
-    let sinks = egress.map(|end| Sink::new(end.clone(), socket, fabric));
-    let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
-    let ends = RouteEnds {
-        sources: intakes.iter().map(|intake| intake.source.fork()).collect(),
-        sinks: sinks
-            .iter()
-            .map(|sink| (sink.config.route.id.clone(), sink.handle.completer()))
-            .collect(),
-    };
-    let sinks = Sinks::new(sinks, &station.next_sinks);
-    let station = Arc::clone(station);
-    let job = match station.config.pattern.joins() {
-        Pattern::Publish if !intakes.is_empty() => {
-            Job::Subscriber(Box::new(Subscriber::new(station, intakes)))
-        }
-        // Also without a route: whoever subscribes hears that nothing comes.
-        Pattern::Subscribe => {
-            let routes = sinks.routes.iter().map(|it| &it.config);
-            let subscriptions = Subscriptions::new(config.limits, routes);
-            Job::Publisher(Box::new(Publisher {
-                station,
-                sinks,
-                subscriptions,
-            }))
-        }
-        Pattern::Push => match intakes.pop() {
-            Some(intake) => Job::Puller(Box::new(Puller { station, intake })),
-            None => Job::Idle,
+pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> SocketRoutes {
+    let sources = spec.sources.iter().map(|end| SourceRoute {
+        route: end.spec.route.clone(),
+        prefixes: match &end.config.topic[..] {
+            [] => vec![Vec::new()],
+            prefixes => prefixes.iter().cloned().map(String::into_bytes).collect(),
         },
-        Pattern::Pull => Job::Pusher(Box::new(Pusher { station, sinks })),
-        Pattern::Request => match intakes.pop() {
-            Some(intake) => Job::Requests(Box::new(Requests {
-                station,
-                intake,
-                pending: HashMap::new(),
-            })),
-            None => Job::Idle,
-        },
-        Pattern::Reply if !sinks.routes.is_empty() => {
-            Job::Workers(Box::new(Workers::new(station, sinks)))
+        on_demand: end.config.subscribe_on_demand,
+        frames: end.config.layout.clone(),
+        topic_encoding: end.config.topic_encoding,
+        on_error: end.config.on_error,
+        max_pending_per_peer: end.config.max_pending_per_peer.get(),
+        max_pending: end.spec.max_pending_replies,
+    });
+    let sinks = spec.sinks.iter().map(|end| SinkRoute {
+        route: end.spec.route.clone(),
+        frames: end.config.layout.clone(),
+        topic_encoding: end.config.topic_encoding,
+        strict_prefixes: end.config.prefix_match == PrefixMatch::Strict,
+        waits_for_room: end.spec.source.is_queue && !end.spec.accepts_loss,
+        max_pending: end.spec.max_pending_replies,
+    });
+    SocketRoutes {
+        sources: sources.collect(),
+        sinks: sinks.collect(),
+    }
+}
+
+fn secret_key(curve: &Curve) -> Result<CurveSecret, ComponentError> {
+    let text = curve.secret_key.as_ref().map(|secret| secret.expose());
+    Ok(CurveSecret::from_bytes(*required_key(text)?))
+}
+
+fn required_key(text: Option<&str>) -> Result<Zeroizing<[u8; 32]>, ComponentError> {
+    let key = text.and_then(parse_key);
+    key.ok_or_else(|| ComponentError::new("a CURVE key is missing or invalid"))
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::config::testing::section;
+
+    use super::*;
+
+    #[test]
+    fn sockets_that_can_fill_a_peer_use_tcp_keepalive_instead_of_heartbeats() {
+        for (pattern, seconds) in [("pub", 0), ("push", 0), ("sub", 10), ("dealer", 10)] {
+            let table = section(&format!("pattern = {pattern:?}"));
+            let options = socket_options(&table.parse(&mut Diagnostics::default()).unwrap());
+            assert_eq!(options.heartbeat_ivl.as_secs(), seconds, "{pattern}");
+            assert_eq!(options.keepalive.enabled, Some(true));
         }
-        _ => Job::Idle,
-    };
-    Ok((job, ends))
+    }
 }

@@ -1,343 +1,165 @@
-//! What the adapter is told. Whoever reads the configuration file has checked it against the other side. [zmq 17.5]
+//! The ZeroMQ keys of `[[listener]]`, `[[broker]]`, `route.from` and `route.to`.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
 
-use weida_bridge::{BoxFuture, Pattern, Route};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::config::{
+    Bind, Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, SECOND, Secret, Size, Time,
+};
 
-use super::frames::FrameLayout;
-use super::grants::Grant;
-use super::names::TopicEncoding;
-use crate::endpoint::{Endpoint, Role};
-use crate::error::Error;
-use crate::options::SocketOptions;
-use crate::zmtp::SocketType;
-use crate::zmtp::curve::{CurveKey, CurveSecret};
+use super::{FrameLayout, SocketPattern, TopicEncoding};
+use crate::CurveKey;
 
-/// Whether a socket of the bridge can connect to that endpoint: TCP or a Unix socket.
-///
-/// # Errors
-///
-/// [`Error::InvalidEndpoint`], or [`Error::ProtocolNotSupported`] for anything else.
-pub fn check_endpoint(endpoint: &str) -> Result<(), Error> {
-    match Endpoint::parse(endpoint, Role::Connect)? {
-        Endpoint::Tcp(_) | Endpoint::Ipc(_) => Ok(()),
-        // Nobody else is in the context of a socket.
-        Endpoint::Inproc(_) => Err(Error::ProtocolNotSupported {
-            scheme: "inproc".to_owned(),
-        }),
-    }
-}
-
-/// Everything one adapter needs.
-#[derive(Debug, Clone, Default)]
-pub struct Config {
-    /// Sockets, each with its own name.
-    pub sockets: Vec<SocketConfig>,
-    /// Routes from their peers to weida.
-    pub ingress: Vec<IngressRoute>,
-    /// Routes from weida to their peers.
-    pub egress: Vec<EgressRoute>,
-    /// Who may do what at listeners; the first that matches decides alone.
-    pub grants: Vec<Grant>,
-    /// Bounds of all sockets together.
-    pub limits: Limits,
-    /// How long a stop may take.
-    pub drain_timeout: Duration,
-}
-
-/// Bounds of all sockets together.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Connections of one address to one listener; loopback is exempt. Default 256.
-    pub max_connections_per_ip: usize,
-    /// Subscriptions of one peer. Default 128.
-    pub max_filters_per_session: usize,
-    /// Subscriptions of all peers of one socket. Default 100 000.
-    pub max_filters_total: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            max_connections_per_ip: 256,
-            max_filters_per_session: 128,
-            max_filters_total: 100_000,
-        }
-    }
-}
-
-/// One socket.
-#[derive(Debug, Clone)]
-pub struct SocketConfig {
-    /// Its name in routes, logs and metrics.
-    pub name: Arc<str>,
-    /// What it is.
+/// The ZeroMQ keys of a listener, which binds a socket, or of a broker, which connects one.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct Options {
+    /// The type of the gateway's own socket. `sub`, `pull`, `router` and `rep` are route sources;
+    /// `pub`, `push`, `dealer` and `req` are destinations. `xsub` and `xpub` equal `sub` and `pub`.
     pub pattern: SocketPattern,
-    /// Whether its peers have to prove who they are, or we to them.
-    pub side: Side,
-    /// Endpoints that it accepts peers at.
-    pub bind: Vec<String>,
-    /// Endpoints that it connects to, all at once.
-    pub connect: Vec<String>,
-    /// Everything else; the security of a listener comes from its [`Auth`].
-    pub options: SocketOptions,
-    /// Largest payload of one message.
-    pub max_message_bytes: usize,
+    /// Encrypts connections with CURVE, and authenticates peers by their keys.
+    pub curve: Option<Curve>,
+    /// Uses the PLAIN mechanism, which sends a password in clear text. A listener checks logins
+    /// against `[[credential]]`; a broker sends `username` and `password`.
+    #[serde(default)]
+    pub plain: bool,
+    /// Socket options.
+    #[serde(default)]
+    pub zmq: Tuning,
+    /// The endpoints to bind, with resolved paths, and their addresses.
+    #[serde(skip)]
+    pub(super) bind_endpoints: Vec<(String, Bind)>,
+    /// The endpoints to connect to, with resolved paths.
+    #[serde(skip)]
+    pub(super) connect_endpoints: Vec<String>,
+    /// The content of `curve.allowed_keys_file`, so that a reload notices a change.
+    #[serde(skip)]
+    pub(super) allowed_keys: Option<BTreeSet<CurveKey>>,
 }
 
-impl SocketConfig {
-    /// A socket that is neither bound nor connected yet, with default options.
-    #[must_use]
-    pub fn new(name: &str, pattern: SocketPattern, side: Side) -> Self {
-        Self {
-            name: name.into(),
-            pattern,
-            side,
-            bind: Vec::new(),
-            connect: Vec::new(),
-            options: SocketOptions::default(),
-            max_message_bytes: 1024 * 1024,
-        }
-    }
+/// CURVE keys. Each is 40 characters of Z85.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Curve {
+    /// The gateway's secret key. Required.
+    pub secret_key: Option<Secret>,
+    /// Brokers only, and required there: the public key of the other side.
+    pub server_key: Option<String>,
+    /// Listeners only: a file with the public keys that may connect, one per line. Lines that start
+    /// with `# ` are comments. Without it, any key may connect and the ACL rules decide.
+    pub allowed_keys_file: Option<FilePath>,
 }
 
-/// Who has to prove something to whom.
-#[derive(Debug, Clone)]
-pub enum Side {
-    /// Peers to us: grants decide what they may do.
-    Listener(Auth),
-    /// We to them, with the security of the options; the operator chose them, so no grant is asked.
-    Broker,
+/// Socket options, under their names in libzmq where it has them.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Tuning {
+    /// Listeners only: accepts anonymous peers from other machines, without encryption.
+    pub allow_insecure: bool,
+    /// The most messages queued for one peer.
+    #[default(Count::new(1000))]
+    pub sndhwm: Count<1, 10_000_000>,
+    /// The most messages queued from one peer.
+    #[default(Count::new(1000))]
+    pub rcvhwm: Count<1, 10_000_000>,
+    /// The most bytes queued per peer and direction.
+    #[default(Size::new(MIB))]
+    pub queue_bytes: Size<KIB, GIB>,
+    /// The time between pings, or `"0s"` for none. The default is 10 s, and none for `pub`, `xpub`
+    /// and `push`, because a libzmq peer does not answer while its receive queue is full.
+    pub heartbeat_ivl: Option<Time<0, HOUR>>,
+    /// How long to wait for traffic after a ping. The default is `heartbeat_ivl`.
+    pub heartbeat_timeout: Option<Time<1, HOUR>>,
+    /// The idle time before the first TCP keepalive probe. Three probes follow, 5 s apart.
+    #[default(Time::new(10 * SECOND))]
+    pub tcp_keepalive_idle: Time<SECOND, HOUR>,
+    /// How long a closing socket keeps sending its queues. Values above 1 s act as 1 s.
+    #[default(Time::new(SECOND))]
+    pub linger: Time<0, HOUR>,
+    /// Listeners only: endpoints to connect to as well. The ACL rules apply to those peers too.
+    pub connect: OneOrMany<String>,
+    /// Brokers only: endpoints to bind as well. Peers that connect there are fully trusted.
+    pub bind: OneOrMany<String>,
+    /// `dealer` and `req` brokers only: the routing ID to present to a ROUTER.
+    pub routing_id: Option<String>,
+    /// `dealer` and `req` brokers only: sends an empty message on every new connection.
+    pub probe_router: bool,
+    /// `pub` and `xpub` listeners only: for this long, a refused key or user is rejected in the
+    /// handshake, which stops libzmq from reconnecting. The default is off.
+    pub refuse_hold_down: Option<Time<1, HOUR>>,
+    /// Whether the address `*` binds IPv6 as well as IPv4.
+    #[default(true)]
+    pub ipv6: bool,
+    /// The length of the kernel's queue of connections to accept.
+    #[default(Count::new(100))]
+    pub backlog: Count<1, 65_535>,
+    /// The size of the kernel's send buffer. The default is the system's.
+    pub sndbuf: Option<Size<KIB, GIB>>,
+    /// The size of the kernel's receive buffer. The default is the system's.
+    pub rcvbuf: Option<Size<KIB, GIB>>,
 }
 
-/// How the peers of a listener are told apart.
-#[derive(Clone)]
-pub enum Auth {
-    /// Not at all: everybody is `anonymous`.
-    Anonymous,
-    /// By user and password, in clear text.
-    Plain(Arc<dyn Logins>),
-    /// By the key that they prove.
-    Curve {
-        /// Our long-term secret.
-        secret: CurveSecret,
-        /// Keys that may connect; `None` leaves it to the grants.
-        allowed: Option<BTreeSet<CurveKey>>,
-    },
-}
-
-impl fmt::Debug for Auth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Anonymous => "Anonymous",
-            Self::Plain(_) => "Plain",
-            Self::Curve { .. } => "Curve",
-        })
-    }
-}
-
-/// Judges users and passwords. The gateway has one for all its listeners.
-pub trait Logins: Send + Sync + fmt::Debug + 'static {
-    /// Whether the password is that user's. Dropping the future is harmless.
-    fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool>;
-}
-
-/// What a socket is, as the configuration spells it.
-///
-/// XSUB and XPUB are served as SUB and PUB are: the bridge handles subscriptions itself. REP is a ROUTER that takes one request
-/// of a connection at a time, REQ a DEALER with one request at a time; whoever accepts the one accepts the other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum SocketPattern {
-    /// Publishes to SUB and XSUB.
-    Pub,
-    /// The same.
-    XPub,
-    /// Subscribes at PUB and XPUB.
-    Sub,
-    /// The same.
-    XSub,
-    /// Hands messages to PULL peers in turn.
-    Push,
-    /// Takes messages of PUSH peers in turn.
-    Pull,
-    /// Answers REQ and DEALER peers.
-    Router,
-    /// The same, one request of a connection at a time.
-    Rep,
-    /// Asks REP and ROUTER peers in turn.
-    Dealer,
-    /// The same, one request at a time.
-    Req,
-}
-
-impl SocketPattern {
-    /// Every pattern, in the order of the documentation.
-    pub const ALL: [Self; 10] = [
-        Self::Pub,
-        Self::Sub,
-        Self::XPub,
-        Self::XSub,
-        Self::Push,
-        Self::Pull,
-        Self::Req,
-        Self::Rep,
-        Self::Dealer,
-        Self::Router,
-    ];
-
-    /// The word of the configuration.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Pub => "pub",
-            Self::XPub => "xpub",
-            Self::Sub => "sub",
-            Self::XSub => "xsub",
-            Self::Push => "push",
-            Self::Pull => "pull",
-            Self::Router => "router",
-            Self::Rep => "rep",
-            Self::Dealer => "dealer",
-            Self::Req => "req",
-        }
-    }
-
-    /// Reads the word of the configuration.
-    #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|it| it.as_str() == word)
-    }
-
-    /// The one weida pattern that it can be joined with: a side that drops with one that drops, a side that waits with one
-    /// that waits. [zmq 17.2] [weida BR-8]
-    #[must_use]
-    pub const fn joins(self) -> Pattern {
-        match self {
-            Self::Sub | Self::XSub => Pattern::Publish,
-            Self::Pub | Self::XPub => Pattern::Subscribe,
-            Self::Pull => Pattern::Push,
-            Self::Push => Pattern::Pull,
-            Self::Router | Self::Rep => Pattern::Request,
-            Self::Dealer | Self::Req => Pattern::Reply,
-        }
-    }
-
-    /// Whether the first frame of its messages is a topic.
-    #[must_use]
-    pub const fn has_topics(self) -> bool {
-        matches!(self, Self::Pub | Self::XPub | Self::Sub | Self::XSub)
-    }
-
-    /// Whether a message of its peers can go to one route only.
-    #[must_use]
-    pub const fn has_one_taker(self) -> bool {
-        matches!(self, Self::Pull | Self::Router | Self::Rep)
-    }
-
-    /// Whether only one request is under way at a time.
-    pub(super) const fn is_lock_step(self) -> bool {
-        matches!(self, Self::Rep | Self::Req)
-    }
-
-    /// What it is on the wire.
-    pub(super) const fn socket_type(self) -> SocketType {
-        match self {
-            Self::Pub | Self::XPub => SocketType::XPub,
-            Self::Sub | Self::XSub => SocketType::Sub,
-            Self::Push => SocketType::Push,
-            Self::Pull => SocketType::Pull,
-            Self::Router | Self::Rep => SocketType::Router,
-            Self::Dealer | Self::Req => SocketType::Dealer,
-        }
-    }
-}
-
-/// One route from the peers of a socket to weida.
-#[derive(Debug, Clone)]
-pub struct IngressRoute {
-    /// The half that all adapters share.
-    pub route: Route,
-    /// Name of the socket.
-    pub socket: Arc<str>,
-    /// SUB: what is subscribed. One empty prefix is everything.
-    pub prefixes: Vec<Vec<u8>>,
-    /// SUB: subscribe only while a weida subscriber is there. Default no.
-    pub on_demand: bool,
-    /// What the frames of a message are.
-    pub frames: FrameLayout,
-    /// How topics that are no text cross.
+/// A ZeroMQ socket as the source of a route.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Source {
+    /// `sub` only: the prefixes to subscribe to, without wildcards. The default is everything.
+    pub topic: OneOrMany<String>,
+    /// The frames of a message: `single`, `topic-payload`, or `cbor`, which carries any frames as
+    /// one array. The default is `topic-payload` for `sub`, and `single` otherwise.
+    pub frames: Option<OneOrMany<String>>,
+    /// How topic frames are converted to text. It applies to every topic of the route.
     pub topic_encoding: TopicEncoding,
-    /// ROUTER: what a request without an answer gets. Default silent.
+    /// `sub` only: subscribes only while the weida destination has a subscriber, and 5 s longer.
+    pub subscribe_on_demand: bool,
+    /// `router` and `rep` only: what the requester receives when its request fails.
     pub on_error: OnError,
-    /// ROUTER: requests of one DEALER peer at a time; beyond that it is not read. Default 256.
-    pub max_pending_per_peer: usize,
-    /// ROUTER: requests of all peers at a time; beyond that none is read. Default 4096.
-    pub max_pending: usize,
+    /// `router` only: the most pending requests of one peer. Beyond that, the peer is not read.
+    #[default(Count::new(256))]
+    pub max_pending_per_peer: Count<1, 65_536>,
+    /// The meaning of `frames`.
+    #[serde(skip)]
+    pub(super) layout: FrameLayout,
 }
 
-impl IngressRoute {
-    /// A route with every default: everything that the socket brings.
-    #[must_use]
-    pub fn new(route: Route, socket: &str, frames: FrameLayout) -> Self {
-        Self {
-            route,
-            socket: socket.into(),
-            prefixes: vec![Vec::new()],
-            on_demand: false,
-            frames,
-            topic_encoding: TopicEncoding::Refuse,
-            on_error: OnError::Silent,
-            max_pending_per_peer: 256,
-            max_pending: 4096,
-        }
-    }
+/// A ZeroMQ socket as the destination of a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Sink {
+    /// The template for the topic frame. The default is the source's topic.
+    pub topic: Option<String>,
+    /// The frames of a message: `single`, `topic-payload`, `cbor`, or a list with one `{payload}`
+    /// and any of `{topic}`, `{content_type}`, `{peer}`, `{meta.NAME}` and text. The default is
+    /// `topic-payload` for `pub`, and `single` otherwise.
+    pub frames: Option<OneOrMany<String>>,
+    /// How topics are converted to topic frames. It applies to every topic of the route.
+    pub topic_encoding: TopicEncoding,
+    /// `pub` only: what happens to a subscription whose prefix ends inside a topic segment.
+    pub prefix_match: PrefixMatch,
+    /// The meaning of `frames`.
+    #[serde(skip)]
+    pub(super) layout: FrameLayout,
 }
 
-/// What a ROUTER's peer hears of a request that got no answer. [zmq 17.3 L9]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// What a requester receives when its request fails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum OnError {
-    /// Nothing, as ZeroMQ has no word for it; counted.
+    /// Nothing. `zmq_unanswered_total` counts the request.
     #[default]
     Silent,
-    /// The frames `ERR`, a code, and a sentence.
+    /// Three frames: `ERR`, a code and a description.
     Frames,
 }
 
-/// One route from weida to the peers of a socket.
-#[derive(Debug, Clone)]
-pub struct EgressRoute {
-    /// The half that all adapters share.
-    pub route: Route,
-    /// Name of the socket.
-    pub socket: Arc<str>,
-    /// Which frames a message becomes.
-    pub frames: FrameLayout,
-    /// How topics that are no text crossed.
-    pub topic_encoding: TopicEncoding,
-    /// PUB: refuse prefixes that do not end at the border of a segment. Default no: they are matched again here.
-    pub strict_prefixes: bool,
-    /// PUB: whether a message waits while all its subscribers are at their high-water mark.
-    /// Default: it is dropped.
-    pub waits_for_room: bool,
-    /// DEALER: requests of this route that wait for an answer. Default 4096.
-    pub max_pending: usize,
-}
-
-impl EgressRoute {
-    /// A route with every default.
-    #[must_use]
-    pub fn new(route: Route, socket: &str, frames: FrameLayout) -> Self {
-        Self {
-            route,
-            socket: socket.into(),
-            frames,
-            topic_encoding: TopicEncoding::Refuse,
-            strict_prefixes: false,
-            waits_for_room: false,
-            max_pending: 4096,
-        }
-    }
+/// What happens to a subscription whose prefix ends inside a topic segment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum PrefixMatch {
+    /// The gateway subscribes to the complete segments, and applies the exact prefix itself.
+    #[default]
+    Refilter,
+    /// The gateway refuses the subscriber.
+    Strict,
 }

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use weida_bridge::config::Limits;
 use weida_bridge::{Route, WEIDA};
 use weida_core::Filter;
 
-use super::config::{EgressRoute, Limits};
 use super::metrics::Reason;
 use super::names::{Serves, TopicEncoding, serving};
+use super::settings::SinkRoute;
 
 /// Filters asked of one source; beyond that its whole filter is asked. A publisher takes 256 on one connection. [weida S17-35]
 const MAX_FILTERS: usize = 128;
@@ -38,10 +39,10 @@ struct Source {
 
 impl Subscriptions {
     pub(super) fn new<'a>(
-        limits: Limits,
-        routes: impl IntoIterator<Item = &'a EgressRoute>,
+        limits: &Limits,
+        routes: impl IntoIterator<Item = &'a SinkRoute>,
     ) -> Self {
-        let source = |route: &EgressRoute| Source {
+        let source = |route: &SinkRoute| Source {
             whole: weida_filter(&route.route),
             strict: route.strict_prefixes,
             is_plain: route.route.topic.is_identity()
@@ -50,7 +51,7 @@ impl Subscriptions {
             needs: BTreeMap::new(),
         };
         Self {
-            limits,
+            limits: limits.clone(),
             held: HashMap::new(),
             prefixes: BTreeMap::new(),
             total: 0,
@@ -65,8 +66,8 @@ impl Subscriptions {
             return Ok(false);
         }
         let here = held.map_or(0, BTreeSet::len);
-        if here >= self.limits.max_filters_per_session
-            || self.total >= self.limits.max_filters_total
+        if here >= self.limits.max_filters_per_session.get()
+            || self.total >= self.limits.max_filters_total.get()
         {
             return Err(Reason::Limit);
         }
@@ -171,8 +172,10 @@ impl Subscriptions {
 
 /// Returns the filter of a route's source in weida's syntax, or `#` if it has no equivalent.
 fn weida_filter(route: &Route) -> Filter {
-    let filter = Some(&route.filter).filter(|filter| !filter.is_empty());
-    let filter = filter.and_then(|filter| route.source_syntax.filter_to(&WEIDA, filter).ok());
+    let filter = match &route.filters[..] {
+        [only] if !only.is_empty() => route.source_syntax.filter_to(&WEIDA, only).ok(),
+        _ => None,
+    };
     Filter::new(filter.unwrap_or_else(|| "#".to_owned())).unwrap_or_default()
 }
 
@@ -189,15 +192,23 @@ impl Source {
 #[cfg(test)]
 mod tests {
     use weida_bridge::Template;
+    use weida_bridge::config::Count;
 
     use super::super::frames::FrameLayout;
     use super::super::names::ZEROMQ;
     use super::*;
 
-    fn route(filter: &str, topic: &str) -> EgressRoute {
+    fn route(filter: &str, topic: &str) -> SinkRoute {
         let mut route = Route::new("out".into(), Template::parse(topic, &ZEROMQ).unwrap());
-        route.filter = filter.into();
-        EgressRoute::new(route, "quotes", FrameLayout::TopicPayload)
+        route.filters = vec![filter.into()];
+        SinkRoute {
+            route,
+            frames: FrameLayout::TopicPayload,
+            topic_encoding: TopicEncoding::Refuse,
+            strict_prefixes: false,
+            waits_for_room: false,
+            max_pending: 1,
+        }
     }
 
     fn asked(subscriptions: &Subscriptions) -> Vec<String> {
@@ -212,7 +223,7 @@ mod tests {
     /// Two subscribers of one prefix are one filter, which goes with the last of them. [zmq 17.3 L3]
     #[test]
     fn zmq_17_3_l3_one_filter_for_all_who_want_it() {
-        let mut subscriptions = Subscriptions::new(Limits::default(), [&route("#", "{topic}")]);
+        let mut subscriptions = Subscriptions::new(&Limits::default(), [&route("#", "{topic}")]);
         assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
         assert_eq!(
             subscriptions.add(1, &prefix("eu.")),
@@ -244,11 +255,11 @@ mod tests {
     #[test]
     fn zmq_17_4_what_cannot_come_or_is_too_much_is_refused() {
         let limits = Limits {
-            max_filters_per_session: 2,
-            max_filters_total: 3,
+            max_filters_per_session: Count::new(2),
+            max_filters_total: Count::new(3),
             ..Limits::default()
         };
-        let mut subscriptions = Subscriptions::new(limits, [&route("eu.#", "{topic}")]);
+        let mut subscriptions = Subscriptions::new(&limits, [&route("eu.#", "{topic}")]);
         let bad = Err(Reason::BadPrefix);
         assert_eq!(subscriptions.add(1, &prefix("us.")), bad);
         assert_eq!(subscriptions.add(1, &Bytes::from_static(b"\xff")), bad);
@@ -257,11 +268,11 @@ mod tests {
         assert_eq!(subscriptions.add(1, &prefix("eu.b.")), Err(Reason::Limit));
         assert_eq!(subscriptions.add(2, &prefix("eu.b.")), Ok(true));
         assert_eq!(subscriptions.add(3, &prefix("eu.b.")), Err(Reason::Limit));
-        let strict = EgressRoute {
+        let strict = SinkRoute {
             strict_prefixes: true,
             ..route("#", "{topic}")
         };
-        let mut subscriptions = Subscriptions::new(limits, [&strict]);
+        let mut subscriptions = Subscriptions::new(&limits, [&strict]);
         assert_eq!(subscriptions.add(1, &prefix("eu")), bad);
         assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
     }
@@ -269,10 +280,10 @@ mod tests {
     /// A template changes names, so a prefix says nothing about the source's topics; many filters become the whole one.
     #[test]
     fn zmq_17_4_s17_35_the_source_is_never_asked_for_more_than_it_takes() {
-        let mut renamed = Subscriptions::new(Limits::default(), [&route("eu.#", "x.{topic}")]);
+        let mut renamed = Subscriptions::new(&Limits::default(), [&route("eu.#", "x.{topic}")]);
         renamed.add(1, &prefix("x.eu.de.")).unwrap();
         assert_eq!(asked(&renamed), ["eu.#"]);
-        let mut many = Subscriptions::new(Limits::default(), [&route("#", "{topic}")]);
+        let mut many = Subscriptions::new(&Limits::default(), [&route("#", "{topic}")]);
         for peer in 0..300 {
             many.add(peer, &prefix(&format!("{peer}."))).unwrap();
         }

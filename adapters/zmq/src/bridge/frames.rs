@@ -13,9 +13,10 @@ pub(super) const FRAMES_TYPE: &str = "application/zmq-frames+cbor";
 const MAX_FRAMES: usize = 1024;
 
 /// What the frames of a route's messages are.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum FrameLayout {
     /// One frame, the payload.
+    #[default]
     Single,
     /// Two frames: topic, payload.
     TopicPayload,

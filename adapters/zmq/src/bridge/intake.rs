@@ -7,12 +7,12 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::{Ack, DropCause, Envelope, Fabric, Outcome, SourceHandle, Topic};
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::{Ack, DropCause, Envelope, FabricError, Outcome, SourceHandle, Topic};
 
-use super::config::{IngressRoute, SocketConfig};
-use super::error::ConfigError;
 use super::frames::{FRAMES_TYPE, Read, encode};
 use super::names::ZEROMQ;
+use super::settings::{SocketSettings, SourceRoute};
 use super::station::Known;
 
 /// The room for a topic and a reply envelope beside the payload. The socket truncates a message
@@ -24,8 +24,9 @@ const COPIED_BELOW_BYTES: usize = 32 * 1024;
 /// The source end of one route.
 #[derive(Debug)]
 pub(super) struct Intake {
-    pub(super) config: IngressRoute,
+    pub(super) config: SourceRoute,
     pub(super) source: SourceHandle,
+    socket: Arc<str>,
     /// The largest payload. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
     /// Whether the first frame is a topic in every layout.
@@ -53,14 +54,13 @@ impl Unconvertible {
 
 impl Intake {
     pub(super) fn new(
-        config: IngressRoute,
-        socket: &SocketConfig,
-        fabric: &dyn Fabric,
-    ) -> Result<Self, ConfigError> {
-        let route = config.route.id.clone();
-        let source = fabric.source(&route);
+        config: SourceRoute,
+        socket: &SocketSettings,
+        cx: &ComponentContext,
+    ) -> Result<Self, FabricError> {
         Ok(Self {
-            source: source.map_err(|source| ConfigError::Fabric { route, source })?,
+            source: cx.source(&config.route.id)?,
+            socket: Arc::clone(&socket.name),
             max_message_bytes: socket.max_message_bytes,
             has_topics: socket.pattern.has_topics(),
             warned_about_frames: false,
@@ -115,7 +115,7 @@ impl Intake {
         }
         let reason = format!(
             "the message exceeds `max_message_bytes` of socket {:?} ({limit}) and was not kept",
-            self.config.socket
+            self.socket
         );
         Err(Unconvertible::new(DropCause::TooLarge, reason))
     }
@@ -144,7 +144,7 @@ impl Intake {
             let (size, limit) = (payload.len(), self.max_message_bytes);
             let reason = format!(
                 "the payload has {size} bytes; `max_message_bytes` of socket {:?} is {limit}",
-                self.config.socket
+                self.socket
             );
             return Err(Unconvertible::new(DropCause::TooLarge, reason));
         }

@@ -1,41 +1,37 @@
-//! Counters of one socket: atomics that its tasks write and the gateway reads. [gateway.md 6] [zmq 17.4]
-//!
-//! Labels come from closed enums and from the configuration, never from a peer.
+//! The metrics of one socket. Each has the label `listener` or `broker`.
 
-use std::borrow::Cow;
-use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::Mutex;
 
-use tokio::time::Instant;
-use weida_bridge::metrics::{self as general, RefusedCause, RefusedOp};
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::metrics::{
+    self as shared, Counter, Gauge, Metric, MetricsScope, RefusedCause, RefusedOp, label,
+};
 
+use super::settings::{Side, SocketSettings};
 use crate::context::lock;
 use crate::engine::Shared;
 
-/// A number that only grows, or a gauge; relaxed because nothing is ordered by it.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub(super) fn add(&self, count: u64) {
-        self.0.fetch_add(count, Ordering::Relaxed);
-    }
-
-    pub(super) fn sub(&self, count: u64) {
-        self.0.fetch_sub(count, Ordering::Relaxed);
-    }
-
-    pub(super) fn set(&self, value: u64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
-
-    /// The value now.
-    #[must_use]
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
+weida_bridge::metrics! {
+    PEERS: Gauge "zmq_peers" [] "Connected peers.";
+    SUBSCRIPTIONS: Gauge "zmq_subscriptions" [] "Prefixes that the peers, or the gateway, subscribe to.";
+    PENDING: Gauge "zmq_pending" [] "Requests that wait for their reply.";
+    LATE_REPLY: Counter "zmq_late_reply_total" [] "Replies that arrived after their request had ended.";
+    UNANSWERED: Counter "zmq_unanswered_total" [] "Requests whose sender received no reply.";
+    DUPLICATE_IDS: Counter "zmq_duplicate_ids_total" [] "Peers rejected for a routing ID that is in use.";
+    REFUSED_PEERS: Counter "zmq_refused_peers_total" ["reason"] "Connected peers that were refused, by reason.";
+    LOST: Counter "zmq_lost_total" ["cause"] "Messages that the socket lost outside any route, by cause.";
 }
+
+/// The `cause` labels of [`LOST`].
+const LOSS_CAUSES: [&str; 7] = [
+    "queue_full",
+    "unroutable",
+    "disconnected",
+    "in_flight",
+    "refused",
+    "unread",
+    "unwanted",
+];
 
 /// Declares a closed label: variants and texts cannot drift apart.
 macro_rules! labels {
@@ -95,292 +91,158 @@ labels! {
     }
 }
 
-/// How the other side of a socket is, as it sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
-    /// `running`, `connecting` or `broken`.
-    pub state: &'static str,
-    /// Why it is not running.
-    pub reason: Option<String>,
-    /// Since when.
-    pub since: Instant,
-}
-
-/// Everything that one socket counts.
+/// The metric handles of one socket.
+#[derive(Debug)]
 pub struct SocketMetrics {
-    is_listener: bool,
-    status: Mutex<Status>,
-    /// Connected peers now.
-    pub peers: Counter,
-    /// Connections that opened.
-    pub connects: Counter,
-    /// Prefixes that peers are subscribed to here, or that we are subscribed to there.
-    pub subscriptions: Counter,
-    /// Requests that wait for their answer.
-    pub pending: Counter,
-    /// Answers that nobody waits for any more.
+    /// Connected peers.
+    pub peers: Gauge,
+    /// Prefixes that the peers, or the gateway, subscribe to.
+    pub subscriptions: Gauge,
+    /// Requests that wait for their reply.
+    pub pending: Gauge,
+    /// Replies that arrived after their request had ended.
     pub late_reply: Counter,
-    /// Requests that got no answer because ZeroMQ has no word for that.
+    /// Requests whose sender received no reply.
     pub unanswered: Counter,
-    /// Second claims of a routing id in use.
+    /// Peers rejected for a routing ID that is in use.
     pub duplicate_ids: Counter,
-    refused_peers: [Counter; Reason::ALL.len()],
-    refused: [[Counter; RefusedCause::ALL.len()]; RefusedOp::ALL.len()],
-    ended: [Counter; Ended::ALL.len()],
-    /// The socket's own counters.
-    socket: OnceLock<Arc<Shared>>,
+    /// Connections accepted by a listener.
+    pub(super) accepted: Counter,
+    /// The same as `duplicate_ids`, under the name that all listeners share.
+    pub(super) takeovers: Counter,
+    refused_peers: Vec<Counter>,
+    refused: Vec<Vec<Counter>>,
+    ended: Vec<Counter>,
+    /// Each counter of [`LOST`], and how much this socket has added to it.
+    lost: Mutex<[(Counter, u64); LOSS_CAUSES.len()]>,
+    sessions: Gauge,
+    in_flight: Gauge,
+    /// Keeps the series exported.
+    _scope: MetricsScope,
 }
 
 impl SocketMetrics {
-    pub(super) fn new(is_listener: bool, now: Instant) -> Self {
+    pub(super) fn new(settings: &SocketSettings, cx: &ComponentContext) -> Self {
+        let is_listener = matches!(settings.side, Side::Listener(_));
+        let role = if is_listener {
+            label::LISTENER
+        } else {
+            label::BROKER
+        };
+        let scope = cx.metrics.with_label(role, &*settings.name);
+        // A broker's listener metrics go to a registry that nothing exports.
+        let listener = if is_listener {
+            scope.clone()
+        } else {
+            MetricsScope::default()
+        };
+        let labelled =
+            |metric: &Metric, key, value: &str| scope.with_label(key, value).counter(metric);
+        let takeovers = |same| {
+            let scope = listener.with_label("same_principal", same);
+            scope.counter(&shared::SESSION_TAKEOVERS)
+        };
+        takeovers("yes");
+        let refused = |op: &RefusedOp| {
+            let scope = listener.with_label("op", op.as_str());
+            let causes = RefusedCause::ALL.iter();
+            let causes = causes.map(|cause| scope.with_label("cause", cause.as_str()));
+            causes
+                .map(|scope| scope.counter(&shared::LISTENER_REFUSED))
+                .collect()
+        };
+        let ended = |reason: &Ended| match is_listener {
+            true => labelled(&shared::LISTENER_CLOSED, "reason", reason.as_str()),
+            false => cx.status.disconnects(reason.as_str()),
+        };
+        let refused_peers = |reason: &Reason| labelled(&REFUSED_PEERS, "reason", reason.as_str());
         Self {
-            is_listener,
-            status: Mutex::new(Status {
-                state: "connecting",
-                reason: Some("not connected yet".to_owned()),
-                since: now,
-            }),
-            peers: Counter::default(),
-            connects: Counter::default(),
-            subscriptions: Counter::default(),
-            pending: Counter::default(),
-            late_reply: Counter::default(),
-            unanswered: Counter::default(),
-            duplicate_ids: Counter::default(),
-            refused_peers: Default::default(),
-            refused: Default::default(),
-            ended: Default::default(),
-            socket: OnceLock::new(),
+            peers: scope.gauge(&PEERS),
+            subscriptions: scope.gauge(&SUBSCRIPTIONS),
+            pending: scope.gauge(&PENDING),
+            late_reply: scope.counter(&LATE_REPLY),
+            unanswered: scope.counter(&UNANSWERED),
+            duplicate_ids: scope.counter(&DUPLICATE_IDS),
+            accepted: listener.counter(&shared::LISTENER_ACCEPTED),
+            takeovers: takeovers("no"),
+            refused_peers: Reason::ALL.iter().map(refused_peers).collect(),
+            refused: RefusedOp::ALL.iter().map(refused).collect(),
+            ended: Ended::ALL.iter().map(ended).collect(),
+            lost: Mutex::new(LOSS_CAUSES.map(|cause| (labelled(&LOST, "cause", cause), 0))),
+            sessions: listener.gauge(&shared::LISTENER_SESSIONS),
+            in_flight: if is_listener {
+                Gauge::default()
+            } else {
+                cx.status.in_flight().clone()
+            },
+            _scope: scope,
         }
     }
 
-    /// How the other side is; of no meaning for a listener.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        self.status
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
-
-    /// Peers refused with this reason.
+    /// Returns the counter of connected peers that were refused for `reason`.
     #[must_use]
     pub fn refused_peers(&self, reason: Reason) -> &Counter {
         &self.refused_peers[reason as usize]
     }
 
-    /// What was refused to peers, by what they wanted and why not.
+    /// Returns the counter of operations that a listener refused for `cause`.
     #[must_use]
     pub fn refused(&self, op: RefusedOp, cause: RefusedCause) -> &Counter {
         &self.refused[op as usize][cause as usize]
     }
 
-    /// Connections that ended for this reason.
+    /// Returns the counter of connections that ended for `reason`.
     #[must_use]
-    pub fn ended(&self, why: Ended) -> &Counter {
-        &self.ended[why as usize]
+    pub fn ended(&self, reason: Ended) -> &Counter {
+        &self.ended[reason as usize]
     }
 
-    pub(super) fn reads(&self, socket: &Arc<Shared>) {
-        let _: Result<(), Arc<Shared>> = self.socket.set(Arc::clone(socket)); // there is one socket
+    pub(super) fn set_peers(&self, count: usize) {
+        self.peers.set(to_gauge(count));
+        self.sessions.set(to_gauge(count));
     }
 
-    /// Says how the other side is now; true when that is new.
-    pub(super) fn set_status(
-        &self,
-        state: &'static str,
-        reason: Option<&str>,
-        now: Instant,
-    ) -> bool {
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
-        if (status.state, status.reason.as_deref()) == (state, reason) {
-            return false;
-        }
-        *status = Status {
-            state,
-            reason: reason.map(str::to_owned),
-            since: now,
-        };
-        true
+    pub(super) fn set_pending(&self, count: usize) {
+        self.pending.set(to_gauge(count));
+        self.in_flight.set(to_gauge(count));
     }
 
-    /// Every value now, labelled with the socket's name.
-    #[must_use]
-    pub fn snapshot(&self, name: &str) -> Vec<Sample> {
-        let mut out = Samples {
-            name,
-            side: if self.is_listener {
-                "listener"
-            } else {
-                "broker"
-            },
-            samples: Vec::with_capacity(80),
-        };
-        let ended = if self.is_listener {
-            out.push(
-                general::LISTENER_SESSIONS.name,
-                Kind::Gauge,
-                self.peers.get(),
-                &[],
-            );
-            out.push(
-                general::LISTENER_ACCEPTED.name,
-                Kind::Counter,
-                self.connects.get(),
-                &[],
-            );
-            self.refusals(&mut out);
-            general::LISTENER_CLOSED.name
-        } else {
-            let up = self.peers.get().min(1);
-            out.push(general::BROKER_UP.name, Kind::Gauge, up, &[]);
-            out.push(
-                general::BROKER_CONNECTS.name,
-                Kind::Counter,
-                self.connects.get(),
-                &[],
-            );
-            out.push(
-                general::BROKER_IN_FLIGHT.name,
-                Kind::Gauge,
-                self.pending.get(),
-                &[],
-            );
-            general::BROKER_DISCONNECTS.name
-        };
-        for why in Ended::ALL {
-            let labels = [("reason", why.as_str())];
-            out.push(ended, Kind::Counter, self.ended(*why).get(), &labels);
-        }
-        for (series, kind, value) in [
-            ("peers", Kind::Gauge, &self.peers),
-            ("subscriptions", Kind::Gauge, &self.subscriptions),
-            ("pending", Kind::Gauge, &self.pending),
-            ("late_reply_total", Kind::Counter, &self.late_reply),
-            ("unanswered_total", Kind::Counter, &self.unanswered),
-            ("duplicate_ids_total", Kind::Counter, &self.duplicate_ids),
-        ] {
-            out.zmq(series, kind, value.get(), &[]);
-        }
-        for reason in Reason::ALL {
-            let labels = [("reason", reason.as_str())];
-            let count = self.refused_peers(*reason).get();
-            out.zmq("refused_peers_total", Kind::Counter, count, &labels);
-        }
-        for (cause, count) in self.losses() {
-            out.zmq("lost_total", Kind::Counter, count, &[("cause", cause)]);
-        }
-        out.samples
+    pub(super) fn add_pending(&self, change: i64) {
+        self.pending.inc_by(change);
+        self.in_flight.inc_by(change);
     }
 
-    fn refusals(&self, out: &mut Samples<'_>) {
-        for op in RefusedOp::ALL {
-            for cause in RefusedCause::ALL {
-                let labels = [("op", op.as_str()), ("cause", cause.as_str())];
-                let count = self.refused(*op, *cause).get();
-                out.push(
-                    general::LISTENER_REFUSED.name,
-                    Kind::Counter,
-                    count,
-                    &labels,
-                );
-            }
-        }
-        let duplicates = self.duplicate_ids.get();
-        for (same, count) in [("yes", 0), ("no", duplicates)] {
-            let labels = [("same_principal", same)];
-            out.push(
-                general::SESSION_TAKEOVERS.name,
-                Kind::Counter,
-                count,
-                &labels,
-            );
+    pub(super) fn set_subscriptions(&self, count: usize) {
+        self.subscriptions.set(to_gauge(count));
+    }
+
+    /// Copies the loss counters that the socket keeps itself.
+    pub(super) fn refresh(&self, socket: &Shared) {
+        let mut lost = lock(&self.lost);
+        let counters = lock(&socket.core).counters;
+        let totals = [
+            counters.dropped_hwm,
+            counters.dropped_unroutable,
+            counters.lost_on_disconnect,
+            counters.lost_in_flight,
+            counters.lost_on_refuse,
+            counters.lost_unread,
+            counters.dropped_unwanted + counters.dropped_malformed,
+        ];
+        for ((counter, added), total) in lost.iter_mut().zip(totals) {
+            counter.inc_by(total.saturating_sub(std::mem::replace(added, total)));
         }
     }
 
-    /// What the socket itself lost, beside what its routes count.
-    fn losses(&self) -> [(&'static str, u64); 7] {
-        let counters = self.socket.get().map(|socket| lock(&socket.core).counters);
-        let counters = counters.unwrap_or_default();
-        [
-            ("queue_full", counters.dropped_hwm),
-            ("unroutable", counters.dropped_unroutable),
-            ("disconnected", counters.lost_on_disconnect),
-            ("in_flight", counters.lost_in_flight),
-            ("refused", counters.lost_on_refuse),
-            ("unread", counters.lost_unread),
-            (
-                "unwanted",
-                counters.dropped_unwanted + counters.dropped_malformed,
-            ),
-        ]
+    /// Counts the last losses and resets the gauges, which a successor shares.
+    pub(super) fn close(&self, socket: &Shared) {
+        self.refresh(socket);
+        self.set_peers(0);
+        self.set_pending(0);
+        self.set_subscriptions(0);
     }
 }
 
-impl fmt::Debug for SocketMetrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SocketMetrics")
-            .field("peers", &self.peers.get())
-            .finish_non_exhaustive()
-    }
-}
-
-/// A series value with its labels.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sample {
-    /// Full name.
-    pub name: Cow<'static, str>,
-    /// Counter or gauge.
-    pub kind: Kind,
-    /// Label keys and values; the first is the listener or broker.
-    pub labels: Vec<(&'static str, Cow<'static, str>)>,
-    /// The value.
-    pub value: u64,
-}
-
-/// What a value means when it is read twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// It only grows.
-    Counter,
-    /// It goes up and down.
-    Gauge,
-}
-
-struct Samples<'a> {
-    name: &'a str,
-    side: &'static str,
-    samples: Vec<Sample>,
-}
-
-impl Samples<'_> {
-    fn zmq(
-        &mut self,
-        series: &str,
-        kind: Kind,
-        value: u64,
-        labels: &[(&'static str, &'static str)],
-    ) {
-        let name = format!("{}zmq_{series}", general::PREFIX);
-        self.push(name, kind, value, labels);
-    }
-
-    fn push(
-        &mut self,
-        series: impl Into<Cow<'static, str>>,
-        kind: Kind,
-        value: u64,
-        labels: &[(&'static str, &'static str)],
-    ) {
-        let socket = (self.side, Cow::Owned(self.name.to_owned()));
-        let more = labels
-            .iter()
-            .map(|(key, value)| (*key, Cow::Borrowed(*value)));
-        self.samples.push(Sample {
-            name: series.into(),
-            kind,
-            labels: std::iter::once(socket).chain(more).collect(),
-            value,
-        });
-    }
+fn to_gauge(count: usize) -> i64 {
+    count.try_into().unwrap_or(i64::MAX)
 }

@@ -1,7 +1,7 @@
 //! The gateway's ZeroMQ adapter, which connects ZeroMQ sockets to routes.
 //!
-//! Describe the sockets and routes in a [`Config`], then run a [`ZmqAdapter`]. The adapter reaches the
-//! rest of the gateway only through [`weida_bridge::Fabric`], and reports its state in [`metrics`].
+//! [`adapters`] is the entry for the gateway's registry, and [`config`] has the keys of its tables.
+//! Each listener or broker is one [`ZmqSocket`].
 //!
 //! | Socket | ZeroMQ peers | weida pattern | Source file |
 //! | --- | --- | --- | --- |
@@ -12,36 +12,40 @@
 //! | ROUTER, REP | REQ, DEALER | `request` | `requests` |
 //! | DEALER, REQ | REP, ROUTER | `reply` | `workers` |
 
+mod acl;
 mod adapter;
+mod auth;
+mod check;
 mod claim;
+mod component;
 pub mod config;
 mod demand;
-mod door;
-mod error;
+mod ends;
 mod frames;
-mod grants;
 mod intake;
+mod job;
 pub mod metrics;
 mod names;
+mod pattern;
 mod publisher;
 mod puller;
 mod pusher;
 mod reload;
 mod requests;
 mod seen;
+pub mod settings;
+mod setup;
 mod sink;
 mod station;
 mod subscriber;
 mod workers;
 
-pub use adapter::{Bound, BoundAddr, Drained, ZmqAdapter, listen_at};
+pub use adapter::adapters;
 pub use claim::RoutingId;
-pub use config::Config;
-pub use error::{BindError, ConfigError, RunError};
+pub use component::ZmqSocket;
 pub use frames::{FrameLayout, FramePart, LayoutError};
-pub use grants::{Grant, Who};
 pub use names::{TopicEncoding, ZEROMQ};
-pub use reload::{ReloadHandle, RouteSwitch};
+pub use pattern::SocketPattern;
 
 /// The most messages that move between a socket and a route at once.
 const BATCH_MESSAGES: usize = 128;

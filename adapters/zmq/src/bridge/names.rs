@@ -5,6 +5,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use weida_bridge::names::Obligation;
 use weida_bridge::{DropCause, Space, WEIDA};
 use weida_core::Filter;
@@ -19,19 +21,20 @@ use weida_core::Filter;
 /// assert_eq!(WEIDA.name_to(&ZEROMQ, "a.%2A")?, "a.*");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const ZEROMQ: Space = Space::new('.');
+pub const ZEROMQ: Space = weida_bridge::names::syntax::ZEROMQ;
 
-/// What becomes of topic frames, which are octets, where names are text.
+/// How topic frames, which are bytes, are converted to and from text.
 ///
-/// An encoding holds for every topic of its route, not only for those that need it: otherwise two topics could become one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// An encoding applies to every topic of its route. Otherwise two topics could become the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum TopicEncoding {
-    /// Text crosses as it is, anything else is refused (`bad_name`).
+    /// UTF-8 is used as it is. Other topics are rejected as `bad_name`.
     #[default]
     Refuse,
-    /// The whole frame is one segment of hexadecimal digits.
+    /// The frame becomes one segment of hexadecimal digits.
     Hex,
-    /// The whole frame is one segment of URL-safe base64 without padding.
+    /// The frame becomes one segment of URL-safe base64 without padding.
     Base64Url,
 }
 

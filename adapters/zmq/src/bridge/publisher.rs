@@ -144,14 +144,14 @@ impl Publisher {
         for (at, sink) in self.sinks.routes.iter().enumerate() {
             let needed = self.subscriptions.needed(at);
             let route = &sink.config.route.id;
-            taken &= self.station.fabric.want(route, &needed).is_ok();
+            taken &= lock(&self.station.gateway).want(route, &needed).is_ok();
         }
         taken
     }
 
     fn count(&mut self) {
-        let total = self.subscriptions.total() as u64;
-        self.station.metrics.subscriptions.set(total);
+        let total = self.subscriptions.total();
+        self.station.metrics.set_subscriptions(total);
         self.sinks.set_has_consumers(total > 0);
     }
 

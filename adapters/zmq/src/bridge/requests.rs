@@ -128,7 +128,7 @@ impl Requests {
                 }
             };
         let outcome = call(self.intake.source.fork(), request, known.gone.clone());
-        self.station.metrics.pending.add(1);
+        self.station.metrics.add_pending(1);
         self.pending.insert(peer.connection, under_way + 1);
         if under_way + 1 >= self.intake.config.max_pending_per_peer {
             lock(&self.station.socket.shared.core).hold(peer);
@@ -143,7 +143,7 @@ impl Requests {
     }
 
     fn answer(&mut self, back: &WayBack, outcome: Option<Outcome>) {
-        self.station.metrics.pending.sub(1);
+        self.station.metrics.add_pending(-1);
         let connection = back.peer.connection;
         let left = self.pending.get(&connection).map_or(0, |count| count - 1);
         if left == 0 {
@@ -164,7 +164,9 @@ impl Requests {
                 );
             }
             Some(outcome) => self.fail(back, &outcome),
-            None => self.station.metrics.unanswered.add(1),
+            None => {
+                self.station.metrics.unanswered.inc();
+            }
         }
     }
 
@@ -174,7 +176,9 @@ impl Requests {
         let (code, text) = (why.as_str(), sentence(why));
         debug!(socket = &*self.station.config.name, code, "request failed");
         match self.intake.config.on_error {
-            OnError::Silent => self.station.metrics.unanswered.add(1),
+            OnError::Silent => {
+                self.station.metrics.unanswered.inc();
+            }
             OnError::Frames => {
                 let frames = ["ERR", code, text].map(|it| Bytes::from_static(it.as_bytes()));
                 self.send(back, frames.to_vec());
@@ -188,7 +192,7 @@ impl Requests {
         let mut core = lock(&self.station.socket.shared.core);
         if core.answer(&back.peer, Frames::many(frames)).is_err() {
             // Its connection has ended, or it takes no answers: nobody else gets this one.
-            self.station.metrics.unanswered.add(1);
+            self.station.metrics.unanswered.inc();
         }
     }
 }

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use weida_bridge::adapter::ComponentContext;
 use weida_bridge::{
-    Delivery, Envelope, Fabric, Outcome, Refusal, ReservedNames, RouteId, SinkHandle, Topic,
+    Delivery, Envelope, FabricError, Outcome, Refusal, ReservedNames, RouteId, SinkHandle, Topic,
 };
 
-use super::config::{EgressRoute, SocketConfig};
-use super::error::ConfigError;
+use super::settings::{SinkRoute, SocketSettings};
 use crate::context::lock;
 use crate::zmtp::Frames;
 
@@ -21,8 +21,9 @@ pub(super) type NextSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
 /// The destination end of one route.
 #[derive(Debug)]
 pub(super) struct Sink {
-    pub(super) config: EgressRoute,
+    pub(super) config: SinkRoute,
     pub(super) handle: SinkHandle,
+    socket: Arc<str>,
     /// The handle before the last reload. Dropping it would end its pending requests.
     previous: Option<SinkHandle>,
     max_message_bytes: usize,
@@ -32,14 +33,13 @@ pub(super) struct Sink {
 
 impl Sink {
     pub(super) fn new(
-        config: EgressRoute,
-        socket: &SocketConfig,
-        fabric: &dyn Fabric,
-    ) -> Result<Self, ConfigError> {
-        let route = config.route.id.clone();
-        let handle = fabric.sink(&route);
+        config: SinkRoute,
+        socket: &SocketSettings,
+        cx: &ComponentContext,
+    ) -> Result<Self, FabricError> {
         Ok(Self {
-            handle: handle.map_err(|source| ConfigError::Fabric { route, source })?,
+            handle: cx.sink(&config.route.id)?,
+            socket: Arc::clone(&socket.name),
             max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
             config,
             previous: None,
@@ -57,7 +57,7 @@ impl Sink {
     fn frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
         let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
         if size > limit {
-            let socket = &self.config.socket;
+            let socket = &self.socket;
             let reason = format!("the payload has {size} bytes; socket {socket:?} takes {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }

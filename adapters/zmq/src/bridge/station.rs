@@ -9,27 +9,30 @@ use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_bridge::adapter::ComponentContext;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::roster::{Activity, Listed};
+use weida_bridge::status::{BrokerState, ConnectionStatus};
 use weida_bridge::{
-    Claim, Completer, ConnectionState, Delivery, DropCause, Fabric, Outcome, Principal, RouteId,
+    Claim, Completer, ConnectionState, Delivery, DropCause, Outcome, Principal, RouteId,
     SessionRef, SourceHandle, TurnedAway,
 };
 
-use super::BATCH_MESSAGES;
+use super::auth::Authenticator;
 use super::claim::RoutingId;
-use super::config::{Side, SocketConfig, SocketPattern};
-use super::grants::Grant;
 use super::metrics::{Ended, Reason, SocketMetrics};
 use super::seen::Seen;
+use super::settings::{Side, SocketSettings};
 use super::sink::{NextSinks, Sinks};
+use super::{BATCH_MESSAGES, SocketPattern, acl};
 use crate::context::{Context, lock};
 use crate::core::{Core, PeerKey, Received};
 use crate::engine::EndpointState;
+use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorStream};
 use crate::socket::handle::{Handle, message};
-use crate::zmtp::ProtocolCode;
+use crate::zmtp::{ProtocolCode, SocketType};
 
 /// How often endpoints are looked at that the library has given up.
 const LOOK: Duration = Duration::from_secs(1);
@@ -41,11 +44,11 @@ const BATCH_BYTES: usize = 256 * 1024;
 
 /// One socket with everything around it.
 pub(super) struct Station {
-    pub(super) config: SocketConfig,
+    pub(super) config: Arc<SocketSettings>,
     pub(super) socket: Handle,
     pub(super) metrics: Arc<SocketMetrics>,
-    pub(super) fabric: Arc<dyn Fabric>,
-    pub(super) grants: Arc<[Grant]>,
+    /// The context of the active configuration.
+    pub(super) gateway: Mutex<ComponentContext>,
     /// The socket's routes, and the state that was last reported to them.
     pub(super) routes: Mutex<(RouteEnds, Option<ConnectionState>)>,
     pub(super) next_sinks: NextSinks,
@@ -92,29 +95,67 @@ pub(super) struct Known {
 
 #[derive(Debug)]
 enum Rights {
-    /// Chosen by the operator, who dials it.
+    /// The peer of a broker, which the operator chose.
     All,
-    /// What this grant says; `None` is nothing.
-    Granted(Option<Grant>),
+    /// The ACL rule with this index applies.
+    Rule(Arc<SocketSettings>, usize),
+    /// No ACL rule matches.
+    None,
 }
 
 impl Known {
     pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
         match &self.rights {
             Rights::All => true,
-            Rights::Granted(grant) => grant.as_ref().is_some_and(|it| it.may_publish(topic)),
+            Rights::Rule(socket, index) => acl::may_publish(&socket.acl[*index], topic),
+            Rights::None => false,
         }
     }
 
     pub(super) fn may_subscribe(&self, prefix: &[u8]) -> bool {
         match &self.rights {
             Rights::All => true,
-            Rights::Granted(grant) => grant.as_ref().is_some_and(|it| it.may_subscribe(prefix)),
+            Rights::Rule(socket, index) => acl::may_subscribe(&socket.acl[*index], prefix),
+            Rights::None => false,
         }
     }
 }
 
 impl Station {
+    /// Creates the socket, neither bound nor connected.
+    pub(super) fn new(config: Arc<SocketSettings>, cx: ComponentContext) -> Result<Self, Error> {
+        let metrics = Arc::new(SocketMetrics::new(&config, &cx));
+        let (context, kind) = (Context::new(), config.pattern.socket_type());
+        let socket = Handle::new(&context, kind, config.effective_options())?;
+        let mut core = lock(&socket.shared.core);
+        // `dial_again` retries refused endpoints, so a refusal must not end the socket's task.
+        core.owner_reconnects = true;
+        // Subscribers and PULL peers send no messages that a route could dead-letter.
+        core.truncates = !matches!(kind, SocketType::XPub | SocketType::Push);
+        drop(core);
+        if matches!(config.side, Side::Listener(_)) {
+            context.set_zap_handler(Authenticator {
+                settings: Arc::clone(&config),
+                logins: Arc::clone(&cx.logins),
+                pressure: cx.pressure(),
+                metrics: Arc::clone(&metrics),
+                socket: Arc::downgrade(&socket.shared),
+                last_warning: Mutex::default(),
+            });
+        }
+        Ok(Self {
+            config,
+            early_events: Mutex::new(Some(socket.monitor(u32::MAX))),
+            socket,
+            metrics,
+            gateway: Mutex::new(cx),
+            routes: Mutex::default(),
+            next_sinks: Arc::default(),
+            context,
+            known: Mutex::default(),
+        })
+    }
+
     /// The next message of any peer; `None` when the socket is closed.
     ///
     /// # Cancel safety
@@ -218,11 +259,8 @@ impl Station {
             && let Some((known, listed)) = lock(&self.known).get_mut(&peer.connection)
         {
             let (known, socket) = (Arc::clone(known), Arc::clone(&self.socket.shared));
-            *listed = Some(
-                self.fabric
-                    .roster()
-                    .enter(Arc::new(Seen { known, socket, key })),
-            );
+            let roster = lock(&self.gateway).roster();
+            *listed = Some(roster.enter(Arc::new(Seen { known, socket, key })));
         }
         known
     }
@@ -241,8 +279,10 @@ impl Station {
             Side::Broker => None,
         };
         let rights = principal.as_ref().map_or(Rights::All, |principal| {
-            let grant = Grant::deciding(&self.grants, &self.config.name, principal);
-            Rights::Granted(grant.cloned())
+            let rule = acl::find_rule(&self.config.acl, principal);
+            rule.map_or(Rights::None, |index| {
+                Rights::Rule(Arc::clone(&self.config), index)
+            })
         });
         let foreign = claimed.as_ref().map_or_else(String::new, RoutingId::to_hex);
         Known {
@@ -299,11 +339,11 @@ impl Station {
             Reason::Limit | Reason::UpstreamRefused => RefusedCause::Limit,
             Reason::OneAtATime | Reason::BadEnvelope => RefusedCause::Malformed,
         };
-        self.metrics.refused_peers(reason).add(1);
-        self.metrics.refused(op, cause).add(1);
+        self.metrics.refused_peers(reason).inc();
+        self.metrics.refused(op, cause).inc();
         let known = self.known(peer);
         let shown = &known.session;
-        self.fabric.turned_away(&TurnedAway {
+        lock(&self.gateway).turned_away(&TurnedAway {
             principal: shown.principal.as_ref().map(ToString::to_string),
             foreign_id: known.claimed.as_ref().map(RoutingId::to_hex),
             address: shown.address.clone(),
@@ -332,13 +372,14 @@ impl Station {
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let dials = !self.config.connect.is_empty();
         let (mut missed, mut last_error) = (0, None);
+        let status = lock(&self.gateway).status.connection();
         self.meet_all();
-        self.report_state(None);
+        self.report_state(&status, None);
         loop {
             tokio::select! {
                 event = events.next() => match event {
                     Some(event) => {
-                        self.happened(&event);
+                        self.happened(&event, &status);
                         if dials {
                             update_last_error(&mut last_error, &event);
                         }
@@ -346,52 +387,63 @@ impl Station {
                     None => return,
                 },
                 now = looks.tick(), if dials => self.dial_again(&mut failed, now),
+                () = status.reconnect_requested(), if dials => {
+                    status.clear_reconnect_request();
+                    failed.clear();
+                    for endpoint in &self.config.connect {
+                        self.reconnect(endpoint);
+                    }
+                }
             }
             if events.dropped() > missed {
                 missed = events.dropped();
                 self.forget_departed();
                 self.meet_all();
             }
-            self.report_state(last_error.as_deref());
+            self.report_state(&status, last_error.as_deref());
         }
     }
 
     /// Reports the connection state to the routes and the admin API if it has changed.
-    fn report_state(&self, last_error: Option<&str>) {
+    fn report_state(&self, status: &ConnectionStatus, last_error: Option<&str>) {
         let connected = lock(&self.socket.shared.core).connected();
-        self.metrics.peers.set(connected as u64);
+        self.metrics.set_peers(connected);
         let accepts = !self.config.bind.is_empty();
         // Who hands work out has to wait for somebody who takes it; whoever is bound otherwise is there for whoever comes.
         let needs_peers = matches!(
             self.config.pattern,
             SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req
         );
-        let (label, state) = if connected > 0 || (accepts && !needs_peers) {
-            ("running", ConnectionState::Connected)
+        let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
+            (BrokerState::Running, ConnectionState::Connected)
         } else if let Some(reason) = self.refusal() {
-            ("broken", ConnectionState::Failed(reason.into()))
+            (BrokerState::Broken, ConnectionState::Failed(reason.into()))
         } else {
             let name = &self.config.name;
             let reason = match last_error {
                 Some(error) => format!("no peer is connected to socket {name:?}: {error}"),
                 None => format!("no peer is connected to socket {name:?}"),
             };
-            ("connecting", ConnectionState::Reconnecting(reason.into()))
+            (
+                BrokerState::Connecting,
+                ConnectionState::Reconnecting(reason.into()),
+            )
         };
         let reason = match &state {
             ConnectionState::Connected => None,
-            ConnectionState::Reconnecting(why) | ConnectionState::Failed(why) => Some(&**why),
+            ConnectionState::Reconnecting(why) | ConnectionState::Failed(why) => Some(why),
         };
-        if !self.metrics.set_status(label, reason, Instant::now()) {
+        status.set(broker_state, reason.cloned());
+        let (ends, reported) = &mut *lock(&self.routes);
+        if reported.as_ref() == Some(&state) {
             return;
         }
         if matches!(self.config.side, Side::Broker) {
-            match reason {
+            match reason.map(|reason| &**reason) {
                 None => info!(broker = &*self.config.name, "connected"),
                 Some(reason) => warn!(broker = &*self.config.name, reason, "no connection"),
             }
         }
-        let (ends, reported) = &mut *lock(&self.routes);
         ends.set_state(reported.insert(state));
     }
 
@@ -437,17 +489,21 @@ impl Station {
             });
             if now >= since + TRY_AGAIN {
                 failed.remove(&entry.endpoint);
-                // Listed as failed, so it can be left; and it was connected before, so it can be again.
-                let _: Result<(), _> = self.socket.disconnect(&entry.endpoint);
-                let _: Result<(), _> = self.socket.connect(&entry.endpoint, None);
+                self.reconnect(&entry.endpoint);
             }
         }
     }
 
-    fn happened(&self, event: &MonitorEvent) {
+    fn reconnect(&self, endpoint: &str) {
+        // Both calls fail only if the socket is closing.
+        let _: Result<(), _> = self.socket.disconnect(endpoint);
+        let _: Result<(), _> = self.socket.connect(endpoint, None);
+    }
+
+    fn happened(&self, event: &MonitorEvent, status: &ConnectionStatus) {
         let metrics = &self.metrics;
         let refused = |cause| {
-            metrics.refused(RefusedOp::Connect, cause).add(1);
+            metrics.refused(RefusedOp::Connect, cause).inc();
             info!(
                 socket = &*self.config.name,
                 cause = RefusedCause::as_str(cause),
@@ -457,7 +513,8 @@ impl Station {
         };
         match event.kind {
             EventKind::HandshakeSucceeded => {
-                metrics.connects.add(1);
+                metrics.accepted.inc();
+                status.set_connected(None);
                 if let Some(peer) = &event.peer {
                     self.meet(peer);
                 }
@@ -465,7 +522,7 @@ impl Station {
             }
             EventKind::Disconnected => {
                 if let Some(peer) = &event.peer {
-                    metrics.ended(ended(&event.detail)).add(1);
+                    metrics.ended(ended(&event.detail)).inc();
                     self.forget(peer.connection);
                     if event.detail.contains("message too large") {
                         warn!(
@@ -482,14 +539,15 @@ impl Station {
             }
             // Too many subscriptions at once are refused by the library itself.
             EventKind::PeerRefused if event.detail == "subscription limit" => {
-                metrics.refused_peers(Reason::Limit).add(1);
+                metrics.refused_peers(Reason::Limit).inc();
                 metrics
                     .refused(RefusedOp::Subscribe, RefusedCause::Limit)
-                    .add(1);
+                    .inc();
             }
             EventKind::AcceptFailed => refused(RefusedCause::Limit),
             EventKind::HandshakeFailedProtocol if event.detail.starts_with("duplicate") => {
-                metrics.duplicate_ids.add(1);
+                metrics.duplicate_ids.inc();
+                metrics.takeovers.inc();
                 refused(RefusedCause::LabelInUse);
             }
             EventKind::HandshakeFailedProtocol
@@ -564,30 +622,27 @@ fn ended(detail: &str) -> Ended {
 #[cfg(test)]
 mod tests {
     use weida_bridge::MemoryFabric;
+    use weida_bridge::config::Limits;
 
     use super::*;
-    use crate::bridge::config::Auth;
     use crate::core::NewPeer;
     use crate::options::SocketOptions;
-    use crate::zmtp::SocketType;
 
     #[tokio::test]
     async fn who_left_is_forgotten_however_much_happens_at_once() {
-        let side = Side::Listener(Auth::Anonymous);
-        let context = Context::new();
-        let socket = Handle::new(&context, SocketType::Pull, SocketOptions::default()).unwrap();
-        let station = Arc::new(Station {
-            config: SocketConfig::new("socket", SocketPattern::Pull, side),
-            socket,
-            metrics: Arc::new(SocketMetrics::new(true, Instant::now())),
-            fabric: Arc::new(MemoryFabric::new()),
-            grants: Arc::default(),
-            routes: Mutex::default(),
-            next_sinks: Arc::default(),
-            context,
-            known: Mutex::default(),
-            early_events: Mutex::default(),
-        });
+        let settings = SocketSettings {
+            name: "socket".into(),
+            pattern: SocketPattern::Pull,
+            side: Side::Broker,
+            bind: Vec::new(),
+            connect: Vec::new(),
+            options: SocketOptions::default(),
+            max_message_bytes: 1024,
+            acl: Vec::new(),
+            limits: Limits::default(),
+            drain_timeout: Duration::ZERO,
+        };
+        let station = Station::new(Arc::new(settings), MemoryFabric::new().context()).unwrap();
         let shared = Arc::clone(&station.socket.shared);
         let (key, peer) = lock(&shared.core).attach(NewPeer::anybody(None)).unwrap();
         let known = station.known(&peer);

@@ -106,7 +106,7 @@ impl Subscriber {
             let topic = frames.first().map_or(&[][..], |topic| topic);
             if !peer.may_publish(topic) {
                 let cause = RefusedCause::NotAuthorized;
-                station.metrics.refused(RefusedOp::Publish, cause).add(1);
+                station.metrics.refused(RefusedOp::Publish, cause).inc();
             }
             for intake in intakes.iter_mut().filter(|intake| wants(intake, topic)) {
                 let source = &intake.source;
@@ -125,7 +125,7 @@ impl Subscriber {
             if !config.on_demand {
                 continue;
             }
-            let wanted = self.station.fabric.is_wanted(&config.route.id);
+            let wanted = lock(&self.station.gateway).is_wanted(&config.route.id);
             let demand = &mut self.demand[at];
             if wanted {
                 demand.idle_since = None;
@@ -148,9 +148,9 @@ impl Subscriber {
             let prefix = Bytes::copy_from_slice(prefix);
             if on {
                 core.want(&prefix, false);
-                self.station.metrics.subscriptions.add(1);
+                self.station.metrics.subscriptions.inc();
             } else if core.unwant(&prefix, false) {
-                self.station.metrics.subscriptions.sub(1);
+                self.station.metrics.subscriptions.dec();
             }
         }
         drop(core);

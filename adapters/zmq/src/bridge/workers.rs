@@ -85,7 +85,7 @@ impl Workers {
                     }
                 }
             }
-            station.metrics.pending.set(self.pending.len() as u64);
+            station.metrics.set_pending(self.pending.len());
         }
         let answered = async {
             while !self.pending.is_empty()
@@ -148,7 +148,7 @@ impl Workers {
             _ => None,
         };
         let Some((request, body)) = matched else {
-            self.station.metrics.late_reply.add(1);
+            self.station.metrics.late_reply.inc();
             debug!(
                 socket = &*self.station.config.name,
                 "dropped a reply that matches no pending request"

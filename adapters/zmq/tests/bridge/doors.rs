@@ -1,35 +1,36 @@
 //! Who may connect to a listener. [zmq 4] [gateway.md 11]
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
+use weida_bridge::auth::AclRule;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, MemoryFabric, Outcome, Pattern};
-use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
-use weida_zmq::bridge::{Config, FrameLayout, Grant, Who};
+use weida_bridge::{MemoryFabric, Outcome, Pattern};
+use weida_zmq::bridge::settings::{Auth, Side};
+use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{
     Context, CurveKey, CurveSecret, EventKind, PushSocket, Security, SocketOptions, curve_keypair,
     z85,
 };
 
 use crate::raw::event;
-use crate::world::{World, eventually, ingress, listener, prefixes, soon};
+use crate::world::{Config, World, eventually, ingress, listener, prefixes, principal, soon};
 
 const SENT: Outcome = Outcome::Fanned {
     copies: 1,
     dropped: 0,
 };
 
-fn puller(auth: Auth, who: Who) -> Config {
+fn puller(auth: Auth, who: &str) -> Config {
     let mut config = listener(SocketPattern::Pull);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Push, FrameLayout::Single));
-    config.sockets[0].side = Side::Listener(auth);
-    config.grants = vec![Grant {
-        who: vec![who],
+    config.socket.side = Side::Listener(auth);
+    config.socket.acl = vec![AclRule {
+        principals: vec![principal(who)],
         publish: prefixes(&[""]),
-        ..Grant::default()
+        ..AclRule::default()
     }];
     config
 }
@@ -72,7 +73,7 @@ async fn zmq_17_4_a_curve_key_is_the_principal() {
         secret: server,
         allowed: Some(allowed),
     };
-    let world = World::start(puller(auth, Who::exactly(&spelled(&keys[0].1))), &fabric).await;
+    let world = World::start(puller(auth, &spelled(&keys[0].1)), &fabric).await;
     let as_client = |at: usize| Security::CurveClient {
         secret: keys[at].0.clone(),
         server: server_key,
@@ -101,21 +102,12 @@ async fn zmq_17_4_a_curve_key_is_the_principal() {
     event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
 }
 
-#[derive(Debug)]
-struct OneUser;
-
-impl Logins for OneUser {
-    fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(async move { user == "ann" && password == b"secret" })
-    }
-}
-
 #[tokio::test]
 async fn zmq_17_4_a_login_is_the_principal() {
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", SENT);
-    let auth = Auth::Plain(Arc::new(OneUser));
-    let world = World::start(puller(auth, Who::beginning("user:a")), &fabric).await;
+    let auth = Auth::Plain;
+    let world = World::start(puller(auth, "user:a*"), &fabric).await;
     let login = |user: &'static str, password: &str| Security::PlainClient {
         user: user.into(),
         password: password.as_bytes().to_vec().into(),
@@ -130,8 +122,8 @@ async fn zmq_17_4_a_login_is_the_principal() {
 async fn zmq_17_4_without_a_grant_a_pusher_is_refused_in_the_handshake() {
     let fabric = MemoryFabric::new();
     let _probe = fabric.add_ingress("in", SENT);
-    let mut config = puller(Auth::Anonymous, Who::exactly("anonymous"));
-    config.grants[0].publish = prefixes(&["only.this."]);
+    let mut config = puller(Auth::Anonymous, "anonymous");
+    config.socket.acl[0].publish = prefixes(&["only.this."]);
     let world = World::start(config, &fabric).await;
     assert!(!is_let_in(&world, Security::Null).await);
     let refused = world

@@ -1,8 +1,7 @@
 //! What a peer says of itself is shown, and decides nothing. [zmq 8.1] [weida 20]
 
 use weida_bridge::{MemoryFabric, Outcome, Pattern};
-use weida_zmq::bridge::FrameLayout;
-use weida_zmq::bridge::config::SocketPattern;
+use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, DealerSocket, Message, SocketOptions};
 
 use crate::world::{World, eventually, ingress, listener, soon};
@@ -24,7 +23,7 @@ async fn zmq_s8_31_a_routing_id_is_a_label_and_nothing_else() {
     let mut config = listener(SocketPattern::Router);
     let mut route = ingress("ask", Pattern::Request, FrameLayout::Single);
     route.route.labels = true;
-    config.ingress.push(route);
+    config.routes.sources.push(route);
     let world = World::start(config, &fabric).await;
     let dealer = named(ANSWER);
     dealer.connect(&world.endpoint).unwrap();
@@ -52,7 +51,8 @@ async fn zmq_s8_30_a_peer_has_no_state_beyond_its_connection() {
     let probe = fabric.add_ingress("ask", Outcome::Indeterminate);
     let mut config = listener(SocketPattern::Router);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("ask", Pattern::Request, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     probe.hold();
@@ -104,7 +104,8 @@ fn zmq_s8_35_a_second_claim_is_logged_with_both_addresses() {
             let _probe = fabric.add_ingress("ask", Outcome::Indeterminate);
             let mut config = listener(SocketPattern::Router);
             config
-                .ingress
+                .routes
+                .sources
                 .push(ingress("ask", Pattern::Request, FrameLayout::Single));
             let world = World::start(config, &fabric).await;
             let (first, second) = (named("one"), named("one"));

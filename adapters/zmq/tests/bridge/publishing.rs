@@ -2,9 +2,8 @@
 
 use weida_bridge::{ConnectionState, DropCause, MemoryFabric, Outcome, Pattern};
 use weida_testkit::free_address;
-use weida_zmq::bridge::config::SocketPattern;
 use weida_zmq::bridge::metrics::Ended;
-use weida_zmq::bridge::{FrameLayout, TopicEncoding};
+use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding};
 use weida_zmq::{Context, Message, PubSocket, SocketOptions, XPubEvent, XPubSocket};
 
 use crate::world::{World, broker, eventually, ingress, listener, prefixes, soon};
@@ -29,7 +28,7 @@ async fn zmq_17_2_b1_each_route_gets_what_begins_with_its_prefixes() {
     for (id, prefixes) in [("ticks", &["ticks."][..]), ("both", &["ticks.E", "news"])] {
         let mut route = ingress(id, Pattern::Publish, FrameLayout::TopicPayload);
         route.prefixes = prefixes.iter().map(|it| it.as_bytes().to_vec()).collect();
-        config.ingress.push(route);
+        config.routes.sources.push(route);
     }
     let world = World::start(config, &fabric).await;
     for prefix in [&b"ticks."[..], b"ticks.E", b"news"] {
@@ -59,7 +58,7 @@ async fn zmq_17_2_b1_each_route_gets_what_begins_with_its_prefixes() {
         assert_eq!(soon(all.next()).await.topic.as_str(), topic);
     }
     assert_eq!((ticks.seen(), all.seen()), (2, 2));
-    assert_eq!(world.stop().await.cut_connections, 0);
+    world.stop().await;
 }
 
 /// What cannot cross whole is refused with its cause and changes nothing for the messages behind it.
@@ -69,7 +68,8 @@ async fn zmq_17_3_l1_l4_what_cannot_cross_is_counted_by_cause() {
     let probe = fabric.add_ingress("in", FANNED);
     let mut config = listener(SocketPattern::XSub);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Publish, FrameLayout::TopicPayload));
     let world = World::start(config, &fabric).await;
     let publisher = PubSocket::new(&Context::new()).unwrap();
@@ -112,7 +112,7 @@ async fn zmq_17_3_l1_l4_octets_and_frames_cross_when_the_route_says_how() {
     ] {
         let mut route = ingress(id, Pattern::Publish, frames);
         route.topic_encoding = TopicEncoding::Hex;
-        config.ingress.push(route);
+        config.routes.sources.push(route);
     }
     let world = World::start(config, &fabric).await;
     let publisher = PubSocket::new(&Context::new()).unwrap();
@@ -139,10 +139,10 @@ async fn zmq_17_4_b1_subscriptions_follow_demand() {
     let _feed = fabric.add_ingress("feed", FANNED);
     let mut config = broker(SocketPattern::Sub, "tcp://127.0.0.1:9");
     // Nobody has to be there, and with nothing to connect to the clock is the test's own.
-    config.sockets[0].connect.clear();
+    config.socket.connect.clear();
     let mut route = ingress("feed", Pattern::Publish, FrameLayout::TopicPayload);
     route.on_demand = true;
-    config.ingress.push(route);
+    config.routes.sources.push(route);
     fabric.set_wanted("feed", false);
     let world = World::start(config, &fabric).await;
     for (wanted, seconds, subscriptions) in [
@@ -167,9 +167,10 @@ async fn zmq_17_4_a_denied_topic_is_denied_in_every_layout() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", FANNED);
     let mut config = listener(SocketPattern::Sub);
-    config.grants[0].deny_publish = prefixes(&["secret."]);
+    config.socket.acl[0].deny_publish = prefixes(&["secret."]);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Publish, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     let publisher = PubSocket::new(&Context::new()).unwrap();
@@ -180,7 +181,7 @@ async fn zmq_17_4_a_denied_topic_is_denied_in_every_layout() {
     }
     assert_eq!(&soon(probe.next()).await.payload[..], b"open");
     assert_eq!(probe.seen(), 1);
-    assert_eq!(world.stop().await.cut_connections, 0);
+    world.stop().await;
 }
 
 #[tokio::test]
@@ -194,7 +195,8 @@ async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
     let mut config = listener(SocketPattern::Sub);
     for id in ["stalled", "healthy"] {
         config
-            .ingress
+            .routes
+            .sources
             .push(ingress(id, Pattern::Publish, FrameLayout::TopicPayload));
     }
     let world = World::start(config, &fabric).await;
@@ -221,7 +223,8 @@ async fn state_names_the_endpoint_and_the_connection_error() {
     let _probe = fabric.add_ingress("in", FANNED);
     let mut config = broker(SocketPattern::Sub, &endpoint);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Publish, FrameLayout::TopicPayload));
     let _world = World::start(config, &fabric).await;
     eventually("the reason is reported", || {
@@ -241,7 +244,7 @@ async fn refused_subscriber_keeps_running_and_reconnects() {
     let probe = fabric.add_ingress("in", FANNED);
     let mut config = broker(SocketPattern::Sub, endpoint.as_str());
     let route = ingress("in", Pattern::Publish, FrameLayout::TopicPayload);
-    config.ingress.push(route);
+    config.routes.sources.push(route);
     let world = World::start(config, &fabric).await;
     soon(publisher.recv()).await.unwrap();
     publisher.refuse("not allowed").unwrap();
@@ -267,4 +270,20 @@ async fn refused_subscriber_keeps_running_and_reconnects() {
         .unwrap();
     assert_eq!(soon(probe.next()).await.payload, "1");
     world.stop().await;
+}
+
+#[tokio::test]
+async fn broker_reconnects_when_an_operator_requests_it() {
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
+    let config = broker(SocketPattern::Sub, endpoint.as_str());
+    let world = World::start(config, &MemoryFabric::new()).await;
+    for connects in 1..=2 {
+        eventually("connected", || {
+            let status = world.status.snapshot();
+            (status.state.as_str(), status.connects) == ("running", connects)
+        })
+        .await;
+        world.status.request_reconnect();
+    }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{ConnectionState, DropCause, Fabric, MemoryFabric, Outcome, Pattern};
-use weida_zmq::bridge::config::{Auth, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Ended;
-use weida_zmq::bridge::{FrameLayout, Who};
+use weida_zmq::bridge::settings::{Auth, Side};
+use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, Message, PullSocket, PushSocket, Security, SocketOptions, curve_keypair};
 
-use crate::world::{SOON, World, egress, envelope, eventually, ingress, listener, soon};
+use crate::world::{SOON, World, egress, envelope, eventually, ingress, listener, principal, soon};
 
 const SENT: Outcome = Outcome::Fanned {
     copies: 1,
@@ -23,9 +23,10 @@ async fn zmq_17_4_b3_a_full_route_makes_pushers_wait_and_loses_nothing() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", SENT);
     let mut config = listener(SocketPattern::Pull);
-    config.sockets[0].options.recv_hwm = 4;
+    config.socket.options.recv_hwm = 4;
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Push, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     probe.stall();
@@ -74,11 +75,14 @@ async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
         fabric.keep_letters();
         let probe = fabric.add_ingress("in", SENT);
         let mut config = listener(SocketPattern::Pull);
-        config.sockets[0].max_message_bytes = 1000;
-        config.sockets[0].side = Side::Listener(auth);
-        config.grants[0].who.push(Who::beginning("curve-key:"));
+        config.socket.max_message_bytes = 1000;
+        config.socket.side = Side::Listener(auth);
+        config.socket.acl[0]
+            .principals
+            .push(principal("curve-key:*"));
         config
-            .ingress
+            .routes
+            .sources
             .push(ingress("in", Pattern::Push, FrameLayout::Single));
         let world = World::start(config, &fabric).await;
         let mut options = SocketOptions::default();
@@ -107,9 +111,10 @@ async fn high_water_mark_applies_backpressure_and_keeps_the_order() {
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 1024);
     let mut config = listener(SocketPattern::Push);
-    config.sockets[0].options.send_hwm = 4;
+    config.socket.options.send_hwm = 4;
     config
-        .egress
+        .routes
+        .sinks
         .push(egress("out", Pattern::Pull, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     let mut options = SocketOptions::default();
@@ -140,7 +145,8 @@ async fn zmq_17_3_l12_what_has_arrived_goes_on_after_the_stop() {
     let probe = fabric.add_ingress("in", SENT);
     let mut config = listener(SocketPattern::Pull);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Push, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     probe.stall();
@@ -166,7 +172,8 @@ async fn zmq_17_4_b4_work_waits_for_workers_and_goes_round() {
     let source = fabric.add_egress("out", 64);
     let mut config = listener(SocketPattern::Push);
     config
-        .egress
+        .routes
+        .sinks
         .push(egress("out", Pattern::Pull, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     eventually("nobody is there", || {
@@ -226,7 +233,8 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
     let mut source = fabric.source(&"out".into()).unwrap();
     let mut config = listener(SocketPattern::Push);
     config
-        .egress
+        .routes
+        .sinks
         .push(egress("out", Pattern::Pull, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     for numbers in [0..50, 50..100, 100..150] {
@@ -252,7 +260,8 @@ async fn paused_route_keeps_the_messages_of_a_pusher_that_has_gone() {
     probe.pause(true);
     let mut config = listener(SocketPattern::Pull);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("in", Pattern::Push, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
     let context = Context::new();

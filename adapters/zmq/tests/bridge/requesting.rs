@@ -5,15 +5,15 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_bridge::{DropCause, MemoryFabric, NoAnswer, Outcome, Pattern, Refusal, Reply};
-use weida_zmq::bridge::config::{OnError, SocketPattern};
+use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::Reason;
-use weida_zmq::bridge::{Config, FrameLayout};
+use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{
     Context, DealerSocket, Message, RepSocket, ReqSocket, RouterSocket, SocketOptions,
 };
 
 use crate::raw::Raw;
-use crate::world::{World, egress, envelope, eventually, ingress, listener, soon};
+use crate::world::{Config, World, egress, envelope, eventually, ingress, listener, soon};
 
 fn reply(payload: &'static str) -> Outcome {
     Outcome::Reply(Box::new(Reply {
@@ -25,7 +25,8 @@ fn reply(payload: &'static str) -> Outcome {
 fn router() -> Config {
     let mut config = listener(SocketPattern::Router);
     config
-        .ingress
+        .routes
+        .sources
         .push(ingress("ask", Pattern::Request, FrameLayout::Single));
     config
 }
@@ -33,7 +34,8 @@ fn router() -> Config {
 fn dealer() -> Config {
     let mut config = listener(SocketPattern::Dealer);
     config
-        .egress
+        .routes
+        .sinks
         .push(egress("serve", Pattern::Reply, FrameLayout::Single));
     config
 }
@@ -71,7 +73,7 @@ async fn zmq_17_3_l9_no_answer_is_silence_or_frames() {
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("ask", reply("late"));
         let mut config = router();
-        config.ingress[0].on_error = on_error;
+        config.routes.sources[0].on_error = on_error;
         let world = World::start(config, &fabric).await;
         let dealer = DealerSocket::new(&Context::new()).unwrap();
         dealer.connect(&world.endpoint).unwrap();
@@ -177,7 +179,7 @@ async fn zmq_17_4_b5_a_greedy_dealer_waits_and_others_do_not() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("ask", reply("x"));
     let mut config = router();
-    config.ingress[0].max_pending_per_peer = 4;
+    config.routes.sources[0].max_pending_per_peer = 4;
     let world = World::start(config, &fabric).await;
     probe.hold();
     let greedy = DealerSocket::new(&Context::new()).unwrap();
@@ -252,7 +254,7 @@ async fn zmq_17_3_l11_a_late_answer_is_dropped_and_counted() {
     let fabric = MemoryFabric::new();
     let asking = fabric.add_egress("serve", 16);
     let mut config = dealer();
-    config.sockets[0].pattern = SocketPattern::Req;
+    config.socket.pattern = SocketPattern::Req;
     let world = World::start(config, &fabric).await;
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     rep.connect(&world.endpoint).unwrap();

@@ -1,23 +1,27 @@
 //! PUB: a weida source to foreign subscribers, each judged and answered. [zmq 17.2 B2, 17.4]
 
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::config::Count;
 use weida_bridge::engine::{Ends, RouteSettings};
 use weida_bridge::metrics::{RefusedCause, RefusedOp, RetryCause};
 use weida_bridge::{
-    BoxFuture, DropCause, Fabric, FabricError, MemoryFabric, Outcome, Pattern, RouteId, SinkHandle,
+    DropCause, Fabric, FabricError, MemoryFabric, Outcome, Pattern, RouteId, SinkHandle,
     SourceHandle, Topic,
 };
-use weida_zmq::bridge::config::{Auth, Logins, Side, SocketPattern};
 use weida_zmq::bridge::metrics::Reason;
-use weida_zmq::bridge::{Config, FrameLayout, Who, ZEROMQ};
+use weida_zmq::bridge::settings::{Auth, Side};
+use weida_zmq::bridge::{FrameLayout, SocketPattern, ZEROMQ};
 use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::Raw;
-use crate::world::{SOON, World, egress, envelope, eventually, listener, prefixes, soon};
+use crate::world::{
+    Config, SOON, World, egress, envelope, eventually, listener, prefixes, principal, soon,
+};
 
 fn publisher() -> Config {
     let mut config = listener(SocketPattern::XPub);
     let route = egress("out", Pattern::Subscribe, FrameLayout::TopicPayload);
-    config.egress.push(route);
+    config.routes.sinks.push(route);
     config
 }
 
@@ -83,7 +87,7 @@ async fn zmq_s17_31_a_refused_subscription_is_answered_with_its_reason() {
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.grants[0].subscribe = prefixes(&["eu."]);
+    config.socket.acl[0].subscribe = prefixes(&["eu."]);
     let world = World::start(config, &fabric).await;
     let good = SubSocket::new(&Context::new()).unwrap();
     good.subscribe("eu.de.").unwrap();
@@ -121,9 +125,9 @@ async fn zmq_s17_33_what_weida_cannot_serve_is_refused_with_a_reason() {
     let fabric = MemoryFabric::new();
     let _source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.egress[0].route.filter = "eu.#".into();
-    config.egress[0].strict_prefixes = true;
-    config.limits.max_filters_per_session = 2;
+    config.routes.sinks[0].route.filters = vec!["eu.#".into()];
+    config.routes.sinks[0].strict_prefixes = true;
+    config.socket.limits.max_filters_per_session = Count::new(2);
     let world = World::start(config, &fabric).await;
     let heard = async |prefixes: &[&str]| {
         let mut raw = Raw::connect(&world.endpoint, "SUB").await;
@@ -181,7 +185,7 @@ async fn zmq_s17_35_300_subscribers_are_one_filter() {
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.limits.max_filters_per_session = 300;
+    config.socket.limits.max_filters_per_session = Count::new(300);
     let world = World::start(config, &fabric).await;
     let context = Context::new();
     let subscriber = SubSocket::new(&context).unwrap();
@@ -207,7 +211,7 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.sockets[0].options.send_hwm = 4;
+    config.socket.options.send_hwm = 4;
     let world = World::start(config, &fabric).await;
     let mut slow = Raw::connect(&world.endpoint, "SUB").await;
     slow.send(&subscribe("")).await;
@@ -253,8 +257,8 @@ async fn queue_source_waits_for_a_subscriber_at_its_high_water_mark() {
     };
     fabric.add_route("out", settings);
     let mut config = publisher();
-    config.sockets[0].options.send_hwm = 4;
-    config.egress[0].waits_for_room = true;
+    config.socket.options.send_hwm = 4;
+    config.routes.sinks[0].waits_for_room = true;
     let world = World::start(config, &fabric).await;
     let mut options = SocketOptions::default();
     options.recv_hwm = 4;
@@ -330,12 +334,17 @@ async fn subscriber_keeps_receiving_when_its_route_gets_new_ends() {
     subscriber.subscribe("a").unwrap();
     subscriber.connect(&world.endpoint).unwrap();
     eventually("applied", || world.metrics.subscriptions.get() == 1).await;
-    let reload = world.reload.as_ref().unwrap();
     for payload in ["1", "2", "3"] {
-        let next = Reloaded(route.prepare(RouteSettings::default()));
-        let finish = reload.reattach(&publisher(), &next).unwrap().await;
+        let next = std::sync::Arc::new(Reloaded(route.prepare(RouteSettings::default())));
+        let cx = ComponentContext::new(next.clone());
+        let mut reload = world
+            .socket
+            .reattach(&publisher().routes, cx)
+            .unwrap()
+            .unwrap();
+        reload.before_routes().await;
         next.0.activate();
-        finish();
+        reload.commit().await;
         let mut source = next.0.source();
         source.push(None, envelope("a", payload.as_bytes()));
         soon(source.acks(&mut Vec::new())).await;
@@ -349,14 +358,14 @@ async fn subscriber_without_a_grant_gets_nothing_on_a_prefix_that_another_holds(
     let fabric = MemoryFabric::new();
     let source = fabric.add_egress("out", 16);
     let mut config = publisher();
-    config.sockets[0].side = Side::Listener(Auth::Plain(std::sync::Arc::new(AnyLogin)));
-    config.grants[0].who = vec![Who::exactly("user:ann")];
+    config.socket.side = Side::Listener(Auth::Plain);
+    config.socket.acl[0].principals = vec![principal("user:ann")];
     let world = World::start(config, &fabric).await;
     let subscriber = |user: &'static str| {
         let mut options = SocketOptions::default();
         options.security = Security::PlainClient {
             user: user.into(),
-            password: b"password".to_vec().into(),
+            password: b"secret".to_vec().into(),
         };
         let sub = SubSocket::with_options(&Context::new(), options).unwrap();
         sub.subscribe("eu.").unwrap();
@@ -400,13 +409,4 @@ async fn long_topic_reaches_a_subscriber_with_a_long_prefix() {
         soon(subscriber.recv()).await.unwrap().frames(),
         [&topic, "1"]
     );
-}
-
-#[derive(Debug)]
-struct AnyLogin;
-
-impl Logins for AnyLogin {
-    fn verify<'a>(&'a self, _: &'a str, _: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(async { true })
-    }
 }

@@ -7,16 +7,19 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::auth::{AclRule, Logins, PrincipalPattern};
+use weida_bridge::config::{Bind, Limits, Parsed};
 use weida_bridge::{
-    AckOn, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, Template, Topic, WEIDA,
+    AckOn, BoxFuture, DeliveryClass, Envelope, MemoryFabric, Pattern, Route, Template, Topic, WEIDA,
 };
-use weida_zmq::bridge::config::{
-    Auth, EgressRoute, IngressRoute, Side, SocketConfig, SocketPattern,
-};
+use weida_zmq::SocketOptions;
+use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::SocketMetrics;
-use weida_zmq::bridge::{
-    Config, Drained, FrameLayout, Grant, ReloadHandle, RunError, Who, ZEROMQ, ZmqAdapter,
+use weida_zmq::bridge::settings::{
+    Auth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
 };
+use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding, ZEROMQ, ZmqSocket};
 
 pub(crate) const SOON: Duration = Duration::from_secs(10);
 
@@ -34,76 +37,107 @@ pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A running adapter; dropping it stops everything.
+/// A socket with its routes.
+pub(crate) struct Config {
+    pub(crate) socket: SocketSettings,
+    pub(crate) routes: SocketRoutes,
+}
+
+/// Accepts the password `secret` for every user.
+#[derive(Debug)]
+struct SharedPassword;
+
+impl Logins for SharedPassword {
+    fn verify<'a>(&'a self, _: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
+        Box::pin(async move { password == b"secret" })
+    }
+
+    fn contains(&self, _: &str) -> bool {
+        true
+    }
+}
+
+/// A running socket. Dropping it stops the socket's task.
 pub(crate) struct World {
     pub(crate) endpoint: String,
     pub(crate) metrics: Arc<SocketMetrics>,
-    pub(crate) reload: Option<ReloadHandle>,
+    pub(crate) socket: ZmqSocket,
+    pub(crate) status: weida_bridge::status::BrokerStatus,
     stop: CancellationToken,
-    tasks: JoinSet<Result<Drained, RunError>>,
+    tasks: JoinSet<Result<(), ComponentError>>,
 }
 
 impl World {
     pub(crate) async fn start(config: Config, fabric: &MemoryFabric) -> Self {
-        let adapter = ZmqAdapter::new(config, Arc::new(fabric.clone())).unwrap();
-        let reload = adapter.reload_handle("socket");
-        let bound = adapter.bind().await.unwrap();
-        let endpoint = bound.local_addrs().first();
-        let endpoint = endpoint.map_or_else(String::new, |it| it.at.clone());
-        let metrics = Arc::clone(&bound.metrics()[0].1);
+        let mut cx = fabric.context();
+        cx.logins = Arc::new(SharedPassword);
+        let (socket, task) = ZmqSocket::build(config.socket, &config.routes, &cx).unwrap();
+        let address = socket.addresses().first();
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        tasks.spawn(bound.run(stop.clone()));
+        tasks.spawn(task.open().await.unwrap().run(stop.clone()));
         Self {
-            endpoint,
-            metrics,
-            reload,
+            endpoint: address.map_or_else(String::new, |address| format!("tcp://{address}")),
+            metrics: Arc::clone(socket.metrics()),
+            socket,
+            status: cx.status,
             stop,
             tasks,
         }
     }
 
-    /// Tells it to stop, and says how that went.
-    pub(crate) async fn stop(mut self) -> Drained {
+    /// Shuts the socket down, and waits for its task.
+    pub(crate) async fn stop(mut self) {
         self.stop.cancel();
-        soon(self.tasks.join_next())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap()
+        let exit = soon(self.tasks.join_next()).await;
+        exit.unwrap().unwrap().unwrap();
     }
 }
 
-/// A listener called `socket` that everybody may do everything at.
+/// A listener at which anonymous peers may do everything.
 pub(crate) fn listener(pattern: SocketPattern) -> Config {
-    let mut socket = SocketConfig::new("socket", pattern, Side::Listener(Auth::Anonymous));
-    socket.bind = vec!["tcp://127.0.0.1:*".to_owned()];
-    Config {
-        sockets: vec![socket],
-        grants: vec![Grant {
-            who: vec![Who::exactly("anonymous")],
+    let mut config = broker(pattern, "");
+    let address = Bind::Ip(([127, 0, 0, 1], 0).into());
+    config.socket = SocketSettings {
+        side: Side::Listener(Auth::Anonymous),
+        bind: vec![("tcp://127.0.0.1:0".to_owned(), address)],
+        connect: Vec::new(),
+        acl: vec![AclRule {
+            principals: vec![principal("anonymous")],
             publish: prefixes(&[""]),
             subscribe: prefixes(&[""]),
-            ..Grant::default()
+            ..AclRule::default()
         }],
-        drain_timeout: Duration::from_secs(2),
-        ..Config::default()
-    }
+        ..config.socket
+    };
+    config
 }
 
-/// A socket called `socket` that dials this endpoint.
+/// A socket that connects to `endpoint`.
 pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> Config {
-    let mut socket = SocketConfig::new("socket", pattern, Side::Broker);
-    socket.connect = vec![endpoint.to_owned()];
     Config {
-        sockets: vec![socket],
-        drain_timeout: Duration::from_secs(2),
-        ..Config::default()
+        socket: SocketSettings {
+            name: "socket".into(),
+            pattern,
+            side: Side::Broker,
+            bind: Vec::new(),
+            connect: vec![endpoint.to_owned()],
+            options: SocketOptions::default(),
+            max_message_bytes: 1024 * 1024,
+            acl: Vec::new(),
+            limits: Limits::default(),
+            drain_timeout: Duration::from_secs(2),
+        },
+        routes: SocketRoutes::default(),
     }
 }
 
-pub(crate) fn prefixes(texts: &[&str]) -> Vec<Box<[u8]>> {
-    texts.iter().map(|text| text.as_bytes().into()).collect()
+pub(crate) fn principal(pattern: &str) -> Parsed<PrincipalPattern> {
+    Parsed(pattern.parse().unwrap())
+}
+
+pub(crate) fn prefixes(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(ToString::to_string).collect()
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
@@ -119,12 +153,28 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     route
 }
 
-pub(crate) fn ingress(id: &str, pattern: Pattern, frames: FrameLayout) -> IngressRoute {
-    IngressRoute::new(route(id, pattern), "socket", frames)
+pub(crate) fn ingress(id: &str, pattern: Pattern, frames: FrameLayout) -> SourceRoute {
+    SourceRoute {
+        route: route(id, pattern),
+        prefixes: vec![Vec::new()],
+        on_demand: false,
+        frames,
+        topic_encoding: TopicEncoding::Refuse,
+        on_error: OnError::Silent,
+        max_pending_per_peer: 256,
+        max_pending: 4096,
+    }
 }
 
-pub(crate) fn egress(id: &str, pattern: Pattern, frames: FrameLayout) -> EgressRoute {
-    EgressRoute::new(route(id, pattern), "socket", frames)
+pub(crate) fn egress(id: &str, pattern: Pattern, frames: FrameLayout) -> SinkRoute {
+    SinkRoute {
+        route: route(id, pattern),
+        frames,
+        topic_encoding: TopicEncoding::Refuse,
+        strict_prefixes: false,
+        waits_for_room: false,
+        max_pending: 4096,
+    }
 }
 
 pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {

@@ -126,7 +126,8 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
     let (code, _, stderr) = finish(bin("weida-gateway").unwrap(), &init, b"").await;
     assert_eq!(code, Some(0), "{stderr}");
     let text = std::fs::read_to_string(&file).unwrap();
-    let text = text.replace("[admin]                            #", "[admin]\n#");
+    // The harness reads the admin API without a token.
+    let text = text.replace("token_file = \"admin_token\"\n", "");
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     one.reaches("plant/probe", &other, "plant/probe").await;
     other.reaches("plant/back", &one, "plant/back").await;

@@ -1,6 +1,7 @@
 // Charts in plain SVG: what comes in above the line, what goes out below it, and small lines beside numbers.
 
 import { h, s, rate, bytes, words } from "./dom.js";
+import { protocolClass } from "./store.js";
 
 const sum = (numbers) => numbers.reduce((all, one) => all + one, 0);
 
@@ -58,7 +59,7 @@ export function mirror({ up, down, width, height, beats, unit, isBytes, step, po
       const under = base.map((value, index) => `${x(index).toFixed(1)} ${y(value, side).toFixed(1)}`).reverse();
       for (let index = 0; index < length; index += 1) base[index] += values[values.length - length + index] ?? 0;
       const over = base.map((value, index) => `${x(index).toFixed(1)} ${y(value, side).toFixed(1)}`);
-      return s("path", { class: `area ${name}`, "data-key": `${side} ${name}`, d: `M${over.join("L")}L${under.join("L")}Z` });
+      return s("path", { class: `area ${protocolClass(name)}`, "data-key": `${side} ${name}`, d: `M${over.join("L")}L${under.join("L")}Z` });
     });
   });
   const say = (value) => (isBytes ? bytes(value) : rate(value));
@@ -88,4 +89,4 @@ export function bar(parts, longest) {
     parts.map(([name, value]) => h("span", { class: `part ${name}`, "data-key": name, title: `${name.replaceAll("_", " ")}: ${value}`, style: { "flex-grow": value } })));
 }
 
-export const legend = (names, label = words) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: name }), label(name))));
+export const legend = (names, label = words) => h("ul", { class: "legend" }, names.map((name) => h("li", { "data-key": name }, h("i", { class: protocolClass(name) }), label(name))));

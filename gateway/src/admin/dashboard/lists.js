@@ -3,8 +3,8 @@
 import { h, brief, bytes, count, rate, time, words } from "./dom.js";
 import { mirror, roomFor } from "./chart.js";
 import { conservation } from "./overview.js";
-import { brokerState, protocolName, sign } from "./picture.js";
-import { known, lostOf, nodeOf, routes } from "./store.js";
+import { brokerState, sign } from "./picture.js";
+import { known, lostOf, nodeOf, protocolName, routes } from "./store.js";
 
 /** What the lists are narrowed to, and how sessions are sorted. */
 export const filter = { text: "", sort: "client" };
@@ -39,6 +39,17 @@ function endOf(id) {
   return node && (node.kind === "weida" ? `weida ${node.label}` : `${node.kind} ${node.label} (${protocolName(node.protocol)})`);
 }
 
+/** Formats a JSON value as an inline TOML value. */
+function toml(value) {
+  if (Array.isArray(value)) return `[${value.map(toml).join(", ")}]`;
+  return typeof value === "object" && value !== null ? `{ ${assignments(value).join(", ")} }` : JSON.stringify(value);
+}
+const assignments = (table) => Object.entries(table).map(([key, value]) => `${/^[\w-]+$/.test(key) ? key : JSON.stringify(key)} = ${toml(value)}`);
+
+function definition({ name, from, to, ...rest }) {
+  return panel("Definition", null, h("pre", {}, assignments({ name, from, to, ...rest }).join("\n")));
+}
+
 export function oneRoute(name, width, unit) {
   const route = routes().find((it) => it.name === name);
   if (!route) return panel("Route not found", null, h("p", { class: "empty" }, "The active configuration has no route with this name. ", h("a", { href: "#routes" }, "All routes")));
@@ -53,11 +64,12 @@ export function oneRoute(name, width, unit) {
   return [
     h("section", { class: "panel", "data-key": `one ${name}` },
       h("header", {}, h("h2", {}, name), state(route.state), h("div", { class: "choices" },
-        route.state === "paused" ? act("resume", name, "Resume") : act("pause", name, "Pause"), route.dead_letters > 0 && h("a", { class: "button", href: "#deadletters" }, `Dead letters: ${brief(route.dead_letters)}`))),
+        route.state === "paused" ? act("resume", name, "Resume") : route.state !== "disabled" && act("pause", name, "Pause"), route.dead_letters > 0 && h("a", { class: "button", href: "#deadletters" }, `Dead letters: ${brief(route.dead_letters)}`))),
       route.reason && h("p", { class: "why" }, words(route.reason)),
       mirror({ up: [{ name: "received", values: track?.received ?? [] }], down: [{ name: "delivered", values: track?.delivered ?? [] }], width: width - 2 * unit, height: 13 * unit, beats: known.beats, unit, isBytes: false, step: 1, points: roomFor([{ values: track?.received ?? [] }], false),
         label: `Messages per second: ${rate(route.received_per_second)} received, ${rate(route.delivered_per_second)} delivered` }),
       h("dl", { class: "facts" }, facts.map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value ?? "–"))))),
+    definition(route.definition),
     panel("Message totals", null, conservation([route]),
       causes.length > 0 && h("dl", { class: "facts" }, causes.map(([cause, messages]) => h("div", { "data-key": cause }, h("dt", {}, `Dropped: ${words(cause)}`), h("dd", {}, count(messages)))))),
     route.copies_dropped.length > 0 && panel("Messages not delivered to individual subscribers", null, table("Undelivered messages by topic", ["Topic", "Slow subscriber", "Queue full", "No connection", "Not authorized"],
@@ -65,7 +77,7 @@ export function oneRoute(name, width, unit) {
   ];
 }
 
-const brokerStates = { running: "flowing", connecting: "retrying", broken: "broken" };
+const brokerStates = { running: "flowing", connecting: "retrying", blocked: "blocked", broken: "broken" };
 
 export function connections() {
   const brokers = known.status.brokers.map((it) => ({

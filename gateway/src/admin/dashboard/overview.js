@@ -2,8 +2,8 @@
 
 import { h, brief, bytes, count, rate, time, words } from "./dom.js";
 import { bar, legend, mirror, roomFor, spark } from "./chart.js";
-import { picture, protocolName, sign } from "./picture.js";
-import { byProtocol, known, lostOf, routes, sum } from "./store.js";
+import { picture, sign } from "./picture.js";
+import { byProtocol, known, lostOf, protocolName, routes, sum } from "./store.js";
 
 /** What the person chose: seconds or minutes, messages or bytes. */
 export const chosen = { past: "quarter", unit: "messages" };

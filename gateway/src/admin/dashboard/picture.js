@@ -2,7 +2,7 @@
 
 import { h, s, rate, brief, words } from "./dom.js";
 import { layout, middle } from "./layout.js";
-import { known, routes } from "./store.js";
+import { known, protocolClass, protocolName, routes } from "./store.js";
 
 /** Groups that were opened. */
 const open = new Set();
@@ -17,6 +17,7 @@ const SHAPES = {
   blocked: "M4 4h8v8H4Z M4 12 12 4",
   retrying: "M12.2 6.2A4.6 4.6 0 1 0 12.6 9.4M12.6 3v3.4H9.2",
   paused: "M5.5 4v8M10.5 4v8",
+  disabled: "M4 8h8",
   failing: "M8 3v6M8 12v1",
   broken: "M4 4l8 8M12 4l-8 8",
 };
@@ -25,11 +26,9 @@ const SHAPES = {
 export const sign = (state) =>
   s("svg", { class: `sign ${state}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, s("path", { d: SHAPES[state] ?? SHAPES.idle }));
 
-const PROTOCOLS = { mqtt: "MQTT", amqp091: "AMQP 0-9-1", amqp10: "AMQP 1.0", nats: "NATS", zmq: "ZeroMQ" };
-export const protocolName = (id) => PROTOCOLS[id] ?? id;
 export const brokerState = (state) => (state === "running" ? "connected" : state);
 
-const stateOfNode = { running: "flowing", connecting: "retrying", broken: "broken" };
+const stateOfNode = { running: "flowing", connecting: "retrying", blocked: "blocked", broken: "broken" };
 
 export function picture(width, unit) {
   const { nodes } = known.picture;
@@ -54,7 +53,7 @@ export function picture(width, unit) {
       : node.kind === "route" ? "dead letters" : node.kind === "broker" ? `${protocolName(node.protocol)} · ${brokerState(node.state) ?? "broker"}` : `${protocolName(node.protocol)} listener`;
     const name = isWeida ? node.label.replace(/^weida:\/\/sha256:(.{6}).*@/, "$1…@") : node.label;
     const state = node.kind === "broker" ? stateOfNode[node.state] ?? "idle" : null;
-    return h("a", { class: `node ${node.protocol}`, href: isWeida ? "#routes" : "#connections", "data-key": key, "data-node": node.id, title: `${node.label}: ${what}`, style: place(key) },
+    return h("a", { class: `node ${protocolClass(node.protocol)}`, href: isWeida ? "#routes" : "#connections", "data-key": key, "data-node": node.id, title: `${node.label}: ${what}`, style: place(key) },
       h("strong", {}, name), h("small", {}, state && state !== "flowing" && sign(state), what));
   });
   const inner = boxes.map((box) => {

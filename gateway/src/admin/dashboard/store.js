@@ -123,6 +123,15 @@ export async function begin(onChange) {
 
 // --- questions that several views ask ---
 
+const protocols = () => known.picture?.protocols ?? [];
+export const protocolName = (id) => protocols().find((protocol) => protocol.id === id)?.title ?? id;
+
+/** The CSS classes of a series. A protocol other than weida gets one of five hues by its position. */
+export function protocolClass(id) {
+  const position = protocols().findIndex((protocol) => protocol.id === id);
+  return position < 0 || id === "weida" ? id : `${id} hue-${position % 5}`;
+}
+
 export const routes = () => known.status?.routes ?? [];
 export const nodeOf = (id) => known.picture.nodes.find((node) => node.id === id);
 export const sum = (numbers) => numbers.reduce((all, one) => all + one, 0);

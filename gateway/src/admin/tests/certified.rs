@@ -4,10 +4,10 @@ use std::path::Path;
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use weida_bridge::config::ServerTlsConfig;
 use weida_testkit::{TestCa, TestCert};
 
 use super::*;
-use crate::config::valid::{ClientAuth, ServerTls};
 
 /// Asks over TLS, and says why not when there is no answer.
 fn ask_secretly(
@@ -66,15 +66,14 @@ fn ask_from(
     Ok((code.parse().unwrap(), body.to_owned()))
 }
 
-fn tls(folder: &Path, server: &TestCert, clients: &TestCa) -> ServerTls {
+fn tls(folder: &Path, server: &TestCert, clients: &TestCa) -> ServerTlsConfig {
     let (cert_file, key_file) = server.write_to(folder, "server").unwrap();
-    ServerTls {
-        cert_file,
-        key_file,
-        client_ca_file: Some(clients.write_to(folder).unwrap()),
+    ServerTlsConfig {
+        cert_file: cert_file.into(),
+        key_file: key_file.into(),
+        client_ca_file: Some(clients.write_to(folder).unwrap().into()),
         client_crl_file: None,
-        client_auth: ClientAuth::Optional,
-        not_after: None,
+        client_auth: None,
     }
 }
 
@@ -87,7 +86,7 @@ fn gateway_4_who_has_a_client_certificate_needs_no_token() {
         TestCa::new().unwrap(),
     );
     let server = servers.server(&["127.0.0.1"]).unwrap();
-    let config = valid::Admin {
+    let config = config::Admin {
         tls: Some(tls(folder.path(), &server, &clients)),
         client_role: Role::Operate,
         ..admin(None, false)
@@ -135,7 +134,10 @@ fn gateway_4_who_has_a_client_certificate_needs_no_token() {
     let server = others.server(&["127.0.0.1"]).unwrap();
     server.write_to(folder.path(), "server").unwrap();
     let certificates = running.access().certificates().unwrap();
-    certificates.read_again().unwrap().commit();
+    certificates
+        .prepare_reload(config.tls.as_ref().unwrap())
+        .unwrap()
+        .commit();
     assert!(
         ask(Some(&ann), "GET /livez").is_err(),
         "the old one is gone"
@@ -150,7 +152,7 @@ fn gateway_10_a_silent_client_holds_up_no_handshake() {
     let folder = tempfile::tempdir().unwrap();
     let (servers, clients) = (TestCa::new().unwrap(), TestCa::new().unwrap());
     let server = servers.server(&["127.0.0.1"]).unwrap();
-    let config = valid::Admin {
+    let config = config::Admin {
         tls: Some(tls(folder.path(), &server, &clients)),
         ..admin(None, false)
     };

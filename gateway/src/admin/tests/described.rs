@@ -9,10 +9,11 @@ use weida_bridge::metrics::RefusedOp;
 
 use super::operators::exchange;
 use super::*;
-use crate::audit::Audit;
-use crate::config::valid::{AuditSettings, AuditTo};
-use crate::logging;
-use crate::state::{BrokerView, Order, Reloaded};
+use crate::config::{AuditSettings, AuditTo};
+use crate::telemetry::audit::Audit;
+use crate::telemetry::logging;
+use crate::topology::PeerConnection;
+use crate::topology::state::{Order, Reloaded};
 
 /// What a schema of the description says of a value; the place of the first that does not fit.
 fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(), String> {
@@ -83,40 +84,21 @@ fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
     Ok(())
 }
 
-/// A process that has one of everything, but for a peer.
+/// A process that has one of everything.
 async fn busy(folder: &Path) -> Arc<State> {
     let state = letters::with_letters([b"a", b"b", b"c"]).await;
-    state.reloads().begin(config().loaded);
-    state.set_bound(vec![Bound {
-        name: "mqtt".into(),
-        protocol: "mqtt",
-        address: "127.0.0.1:1883".parse().unwrap(),
-    }]);
+    let (_, broker) = open_components(&state);
+    broker.set_rtt(Duration::from_millis(1));
     state.set_ready();
-    state.set_certificates(vec![("mqtt".into(), std::time::SystemTime::now())]);
-    state.add_sessions(|| vec![session()]);
-    state.add_reconnect(|name| name == "b");
-    state.add_brokers(|| {
-        vec![BrokerView {
-            name: "b".into(),
-            protocol: "mqtt",
-            version: Some("5".into()),
-            state: "connecting",
-            reason: Some("refused".into()),
-            since: Instant::now(),
-            connects: 1,
-            in_flight: 0,
-            rtt: Some(Duration::from_millis(1)),
-            missing: false,
-        }]
-    });
+    state.reloads().looked(false);
+    state.peers().set(|| vec![PeerConnection::default()]);
     let audit = AuditSettings {
         to: AuditTo::File(folder.join("audit")),
         rotate_bytes: 1 << 20,
         keep: 1,
     };
     state.set_audit(Audit::open(&audit).unwrap());
-    state.turned_away(&TurnedAway::new("mqtt", RefusedOp::Connect, "limit"));
+    state.turned_away(&TurnedAway::new("devices", RefusedOp::Connect, "limit"));
     state.audit().close();
     for second in 0..3 {
         state.look(Instant::now() + Duration::from_secs(second));
@@ -128,7 +110,7 @@ async fn busy(folder: &Path) -> Arc<State> {
 fn good(path: &str) -> (String, &'static str) {
     let name = match path.split('/').nth(3).unwrap_or_default() {
         "routes" => "up",
-        "listeners" => "mqtt",
+        "listeners" => "devices",
         "brokers" => "b",
         "sessions" => "7",
         _ => "up.0",
@@ -151,22 +133,8 @@ fn good(path: &str) -> (String, &'static str) {
 /// Every page that the description names answers as it says: when it is done, with something in its list, and when it is not.
 #[tokio::test(flavor = "multi_thread")]
 async fn scenario_32_live_answers_fit_the_description() {
-    logging::start(
-        logging::parse_filter("off").unwrap(),
-        logging::LogFormat::Text,
-    )
-    .unwrap();
-    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
-    let (listener, identity) = (runtime.listener(), weida::Identity::generate().unwrap());
-    let key = identity.fingerprint().unwrap();
-    let binding = listener
-        .bind_quic(([127, 0, 0, 1], 0).into(), identity)
-        .await
-        .unwrap();
-    let peer = runtime.pusher(weida::Trust::by_address());
-    peer.connect(&format!("weida://{key}@{}/in", binding.local_addr()))
-        .await
-        .unwrap();
+    let filter = config::parse_log_filter("off").unwrap();
+    logging::start(filter, config::LogFormat::Text, &[]).unwrap();
 
     let bearer = "authorization: Bearer secret\r\n";
     let server = Admin::start(&admin(Some("secret"), false), state()).unwrap();
@@ -181,7 +149,6 @@ async fn scenario_32_live_answers_fit_the_description() {
             // Of its own: some of them take away what others show.
             let folder = tempfile::tempdir().unwrap();
             let state = busy(folder.path()).await;
-            state.set_runtime(runtime.clone());
             let mut orders = state.orders().take().unwrap();
             main_loops.spawn(async move {
                 if let Some(Order::Reload(asker)) = orders.recv().await {

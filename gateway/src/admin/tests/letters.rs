@@ -8,16 +8,13 @@ use weida_bridge::engine::{DeadLetter, RouteStore};
 use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
 
 use super::*;
-use crate::kept::Kept;
 
 /// A process whose only route has these dead letters.
 pub(super) async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
     let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
     let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
-    let hub = r#"to = { weida = "weida://sha256:abababababababababababababababababababababababababababababababab@hub:7443/in", pattern = "push" }"#;
-    let text = FILE.replace(r#"to = { weida = "/mqtt", pattern = "publish" }"#, hub);
-    let route = config_of(&text).routes[0].clone();
-    let route = RouteHandle::detached(route, GatewayId([1; 8]), Some(&kept));
+    let state = state_of(&config(), Some(&kept));
+    let route = Arc::clone(&state.routes()[0]);
     for payload in payloads {
         let payload = Bytes::copy_from_slice(payload);
         let mut message = Envelope::new(Topic::new(&WEIDA, "plant.a"), payload, Instant::now());
@@ -31,8 +28,7 @@ pub(super) async fn with_letters(payloads: [&[u8]; 3]) -> Arc<State> {
         };
         route.storage().unwrap().dead_letter(letter).await.unwrap();
     }
-    let key = Fingerprint::of_spki(b"k");
-    State::new("plant-7".into(), key, vec![route], Vec::new())
+    state
 }
 
 fn json(answer: (u16, String)) -> (u16, Value) {

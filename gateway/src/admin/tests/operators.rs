@@ -8,9 +8,9 @@ use weida_bridge::TurnedAway;
 use weida_bridge::metrics::RefusedOp;
 
 use super::*;
-use crate::audit::Audit;
-use crate::config::valid::{AdminSocket, AuditSettings, AuditTo};
-use crate::state::{Order, Reloaded};
+use crate::config::{AdminSocket, AuditSettings, AuditTo};
+use crate::telemetry::audit::Audit;
+use crate::topology::state::{Order, Reloaded};
 
 /// Head and body of the answer to a request with a body.
 pub(super) fn exchange(
@@ -104,7 +104,7 @@ fn gateway_4_a_role_opens_its_pages_and_those_below() {
 fn gateway_4_the_socket_is_open_to_whoever_runs_the_gateway() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("admin.sock");
-    let config = valid::Admin {
+    let config = config::Admin {
         socket: Some(AdminSocket {
             path: path.clone(),
             required: true,
@@ -151,31 +151,12 @@ fn gateway_4_a_message_is_tried_without_being_sent() {
     assert_eq!(state.totals().received, 0);
 }
 
-/// A ZeroMQ source has no filter: it reads everything, or what begins as the route says.
 #[test]
-fn gateway_4_a_zeromq_topic_is_tried_by_its_beginning() {
-    let try_it = |from: &str, topic: &str| {
-        let config = config_of(&format!(
-            r#"
-[gateway]
-data_dir = "data"
-[[listen]]
-name = "weida"
-protocol = "weida"
-bind = "127.0.0.1:0"
-[[broker]]
-name = "feed"
-protocol = "zmq"
-url = "tcp://127.0.0.1:5555"
-pattern = "sub"
-[[route]]
-name = "up"
-from = {from}
-to = {{ weida = "/feed", pattern = "publish" }}
-delivery = "at-most-once"
-"#
-        ));
-        let server = Admin::start(&admin(Some("secret"), false), state_of(&config)).unwrap();
+fn a_source_without_wildcards_is_tested_by_prefix() {
+    let try_topic = |prefixes: &str, topic: &str| {
+        let source = format!("prefixes = {prefixes}");
+        let config = config_of(&FILE.replace(r#"topics = ["plant/#"]"#, &source));
+        let server = Admin::start(&admin(Some("secret"), false), state_of(&config, None)).unwrap();
         let stream = TcpStream::connect(server.address()).unwrap();
         let bearer = "authorization: Bearer secret\r\n";
         let body = json!({ "topic": topic }).to_string();
@@ -183,11 +164,10 @@ delivery = "at-most-once"
         assert_eq!(code, 200, "{result}");
         (result["result"].clone(), result["name"].clone())
     };
-    let sent = (json!("sent"), json!("zmq.temp"));
-    assert_eq!(try_it(r#"{ socket = "feed" }"#, "zmq.temp"), sent);
-    let narrow = r#"{ socket = "feed", prefix = ["zmq.t"] }"#;
-    assert_eq!(try_it(narrow, "zmq.temp"), sent);
-    assert_eq!(try_it(narrow, "zmq.hum").0, "no-match");
+    let sent = (json!("sent"), json!("feed.temp"));
+    assert_eq!(try_topic("[]", "feed/temp"), sent);
+    assert_eq!(try_topic(r#"["feed/t"]"#, "feed/temp"), sent);
+    assert_eq!(try_topic(r#"["feed/t"]"#, "feed/hum").0, "no-match");
 }
 
 /// Whoever may check a document learns nothing of a secret by guessing it.
@@ -261,7 +241,7 @@ fn gateway_4_events_are_resumed_where_a_reader_left() {
     let refuse = |id: &str| {
         state.turned_away(&TurnedAway {
             foreign_id: Some(id.to_owned()),
-            ..TurnedAway::new("mqtt", RefusedOp::Connect, "not_authorized")
+            ..TurnedAway::new("devices", RefusedOp::Connect, "not_authorized")
         });
     };
     let read = |last: &str, until: &str| {

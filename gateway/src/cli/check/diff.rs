@@ -2,29 +2,38 @@
 
 use serde_json::Value;
 
-use super::super::asked::{Asked, At, list};
-use super::super::http::Method;
-use super::super::{Common, OK, terminal};
+use crate::cli::asked::{Asked, At, client_token, list};
+use crate::cli::http::Method;
+use crate::cli::{Common, OK, terminal};
 use crate::config::settings::Settings;
 use crate::config::{Config, needs_restart};
 
 pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
-    let asked = Asked::new(common, at);
-    let page = asked.and_then(|asked| asked.json(Method::Get, "/api/v1/config"));
+    let page = Asked::new(common, at).and_then(|mut asked| {
+        let configured = || client_token(config.admin.token.as_ref()?);
+        asked.token = asked.token.take().or_else(configured);
+        asked.json(Method::Get, "/api/v1/config")
+    });
     let page = match page {
         Ok(page) => page,
         Err(code) => return code,
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let settings = list(&page["settings"]).iter();
-    let settings = settings.map(|it| (text(&it["path"]), it["value"].clone(), text(&it["origin"])));
-    // Secrets of another process cannot be told apart.
+    let settings = settings.map(|setting| {
+        (
+            text(&setting["path"]),
+            setting["value"].clone(),
+            text(&setting["origin"]),
+        )
+    });
+    // The admin API does not reveal secrets.
     let (old, new) = (
         Settings::shown(settings),
         config.loaded.settings.without_secrets(),
     );
     let changes = old.changes(&new);
-    let restart = needs_restart(&old, &new, &changes);
+    let restart = needs_restart(&changes);
     if changes.is_empty() {
         return terminal::out("no changes (secrets are not compared)");
     }
@@ -37,11 +46,15 @@ pub(super) fn run(common: &Common, at: &At, config: &Config) -> u8 {
         let (before, after) = (shown(&change.before), shown(&change.after));
         terminal::out(format!("{}: {before} -> {after}", change.path));
     }
-    for finding in &restart {
-        terminal::out(&finding.message);
+    for diagnostic in restart.iter() {
+        terminal::out(&diagnostic.message);
     }
     if !restart.is_empty() {
         terminal::note("a reload would be rejected: these changes require a restart");
+    } else {
+        terminal::note(
+            "a few keys of listeners and brokers also need a restart; `reload` names them",
+        );
     }
     OK
 }

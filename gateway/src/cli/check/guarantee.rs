@@ -1,60 +1,69 @@
 //! The line in which `check` states what a route guarantees.
 
-use weida_bridge::{AckOn, DeliveryClass, Pattern};
+use weida_bridge::adapter::RouteSpec;
+use weida_bridge::engine::Ordering;
+use weida_bridge::{AckOn, DeliveryClass};
 
-use crate::config::valid::{End, ForeignEnd, NatsPlace, Ordering, Origin, RouteConfig};
+use crate::config::RouteConfig;
 
 /// Describes the delivery guarantee and the ordering of a route.
-pub(super) fn describe(config: &RouteConfig) -> String {
-    let route = &config.route;
-    let delivery = match (route.delivery, config.delivery_limit) {
-        (DeliveryClass::AtMostOnce, Some(reason)) => format!("at-most-once ({reason})"),
-        (DeliveryClass::AtMostOnce, None) => "at-most-once (as configured)".to_owned(),
-        (DeliveryClass::AtLeastOnce, _) => {
-            format!("at-least-once, acknowledged on `{}`", route.ack_on)
+pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
+    let spec = &config.spec;
+    let delivery = match spec.route.delivery {
+        DeliveryClass::AtMostOnce => format!(
+            "at-most-once ({})",
+            config.delivery_limit.unwrap_or("as configured")
+        ),
+        DeliveryClass::AtLeastOnce => {
+            format!(
+                "at-least-once (the source is acknowledged after {})",
+                ack_event(spec)
+            )
         }
     };
-    format!("route {}: {delivery}; {}", route.id, ordering(config))
+    format!("route {}: {delivery}; {}", spec.route.id, ordering(config))
+}
+
+fn ack_event(spec: &RouteSpec) -> &'static str {
+    match spec.route.ack_on {
+        _ if spec.is_acked_by_store() => "the message is in the gateway's spool",
+        AckOn::Sent => "the message is sent",
+        AckOn::Receipt => "the destination confirms the message",
+        AckOn::Accepted => "the destination accepts the message",
+        AckOn::Stored => "the destination stores the message",
+        AckOn::Processed => "a consumer has processed the message",
+        AckOn::Reply => "the reply arrives",
+    }
 }
 
 fn ordering(config: &RouteConfig) -> String {
-    let scope = match config.flow.ordering {
-        _ if config.route.is_request => return "requests are not ordered".to_owned(),
+    let spec = &config.spec;
+    let scope = match spec.ordering {
+        _ if spec.route.is_request => return "requests are not ordered".to_owned(),
         Ordering::Total => "ordered across all topics",
-        _ if config.flow.key.is_some() => "ordered per key",
-        _ => "ordered per topic",
+        _ if config.ordering_key.is_some() => "ordered per key",
+        Ordering::None | Ordering::PerKey => "ordered per topic",
     };
-    match ordering_limit(config) {
+    match spec.source.unordered.or_else(|| sink_limit(config)) {
         Some(limit) => format!("{scope}, except {limit}"),
         None => scope.to_owned(),
     }
 }
 
-/// Returns where the route cannot keep messages in order.
-fn ordering_limit(config: &RouteConfig) -> Option<&'static str> {
-    let waits_for_reports = !matches!(config.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
-    match (&config.from, &config.to) {
-        (End::Foreign(from), _) if is_shared(from) => {
-            Some("between the members of the group that shares the subscription")
-        }
-        (End::Weida(_), _) => Some("from a weida peer that is not a gateway"),
-        (_, End::Foreign(_)) => None,
-        (_, End::Weida(_)) if config.pattern != Pattern::Push || !waits_for_reports => {
-            Some("to a weida peer that is not a gateway")
-        }
-        (_, End::Weida(_)) if config.flow.ordering != Ordering::None => None,
-        (_, End::Weida(_)) => {
+/// Returns the case in which the destination does not keep messages in order.
+fn sink_limit(config: &RouteConfig) -> Option<&'static str> {
+    let spec = &config.spec;
+    // Each weida message is a stream of its own, and streams can overtake each other.
+    if !config.is_to_peer() {
+        return None;
+    }
+    let waits =
+        spec.sink.peer_reports && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
+    match (waits, spec.ordering) {
+        (false, _) => Some("to a weida peer that is not a gateway"),
+        (true, Ordering::None) => {
             Some("to a weida peer that is not a gateway (set `ordering = \"per-key\"` for that)")
         }
-    }
-}
-
-const fn is_shared(source: &ForeignEnd) -> bool {
-    match source {
-        ForeignEnd::Broker(end) => end.shared.is_some(),
-        ForeignEnd::Nats(end) => {
-            matches!(&end.place, NatsPlace::From(Origin::Subject(from)) if from.queue.is_some())
-        }
-        _ => false,
+        (true, Ordering::PerKey | Ordering::Total) => None,
     }
 }

@@ -1,70 +1,71 @@
-//! What is different when the gateway is to run in a container: where it listens, and the commands of somebody who has an engine and
-//! nothing else. `[gateway.md 15]`
+//! The commands for a gateway that runs in a container.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 
-use super::FILE;
-use super::file::Plan;
-use super::tries::word;
+use weida_bridge::adapter::setup::shell_word;
 
-/// The container that the file is written for.
+use super::Project;
+use crate::cli::IMAGE_DATA_DIR;
+use crate::config::DEFAULT_FILE;
+
+/// The name of the container, which is also its host name on a container network.
+pub(super) const NAME: &str = "weida-gateway";
+pub(super) const WRITABLE_ADVICE: &str = "the container needs a writable directory: run it with \
+    `--user \"$(id -u):$(id -g)\" -v \"$PWD:/etc/weida-gateway\"`; with a rootless engine, use \
+    `--user 0`";
+const HOST_NETWORK: &str = "host";
+
+/// The container that the configuration is for.
 #[derive(Debug)]
 pub(super) struct Container {
-    pub(super) image: String,
-    pub(super) network: String,
+    image: String,
+    network: String,
 }
 
-/// The network in which a container has the addresses of its machine.
-pub(super) const HOST: &str = "host";
-/// The image's volume.
-pub(super) const DATA_DIR: &str = "/var/lib/weida-gateway";
-/// Of the container, and so of the gateway in a network of containers.
-pub(super) const NAME: &str = "weida-gateway";
-/// Whoever ran `init` runs the gateway: nobody else may read the secrets.
-pub(super) const USER: &str = r#"--user "$(id -u):$(id -g)""#;
-
 impl Container {
-    /// Whether its loopback is its own, where neither a broker is nor a published port arrives.
-    pub(super) fn is_apart(&self) -> bool {
-        self.network != HOST
+    pub(super) fn new(image: String, network: Option<String>) -> Self {
+        let network = network.unwrap_or_else(|| HOST_NETWORK.to_owned());
+        Self { image, network }
     }
 
-    /// What is bound inside for an address of the machine.
-    pub(super) fn bind(&self, at: SocketAddr) -> SocketAddr {
-        match self.is_apart() {
-            true => (Ipv4Addr::UNSPECIFIED, at.port()).into(),
-            false => at,
-        }
+    /// Returns the network, unless it is that of the machine.
+    pub(super) fn own_network(&self) -> Option<&str> {
+        (self.network != HOST_NETWORK).then_some(&self.network)
     }
 
-    /// The command that runs it for good, in the folder where `init` ran.
-    pub(super) fn start(&self, plan: &Plan, file: &Path) -> String {
+    /// Returns the command that starts the gateway from the directory where `init` ran.
+    pub(super) fn start_command(&self, project: &Project) -> String {
         let Self { image, network } = self;
         let mut lines = vec![format!(
-            "docker run -d --name {NAME} --restart unless-stopped --read-only --cap-drop all --network {network}"
+            "docker run -d --name {NAME} --restart unless-stopped --read-only --cap-drop all \
+             --network {network}"
         )];
-        if self.is_apart() {
-            let publish = |at: SocketAddr| format!("-p {at}:{}", at.port());
-            let mut ports = vec![publish(plan.weida) + "/udp", publish(plan.admin)];
-            ports.extend(plan.serve_mqtt.map(publish));
+        if self.own_network().is_some() {
+            let publish = |address: SocketAddr| format!("-p {address}:{}", address.port());
+            let mut ports =
+                Vec::from_iter(project.listeners.peers.map(|udp| publish(udp) + "/udp"));
+            ports.push(publish(project.admin));
+            ports.extend(project.listeners.clients.map(publish));
             lines.push(ports.join(" "));
         }
-        if file != Path::new(FILE) {
-            // Not `--config`: the health check has to find it too.
-            let file = word(&file.to_string_lossy());
+        if project.path != Path::new(DEFAULT_FILE) {
+            // The health check would not see `--config`.
+            let file = shell_word(&project.path.to_string_lossy());
             lines.push(format!("-e WEIDA_GATEWAY_CONFIG={file}"));
         }
+        // Only the user who ran `init` can read the secrets.
         lines.push(format!(
-            r#"{USER} -v "$PWD:/etc/weida-gateway:ro" -v weida:{DATA_DIR} {image}"#
+            "--user \"$(id -u):$(id -g)\" -v \"$PWD:/etc/weida-gateway:ro\" \
+             -v weida:{IMAGE_DATA_DIR} {image}"
         ));
         lines.join(" \\\n    ")
     }
 
-    /// What stands in front of `mosquitto_pub` and `mosquitto_sub`.
-    pub(super) fn clients(&self) -> String {
+    /// Returns the command that runs a client `command` in a container of `image`.
+    pub(super) fn client_command(&self, image: &str, command: &str) -> String {
         format!(
-            "docker run --rm --network {} eclipse-mosquitto:2",
+            "docker run --rm --network {} {image} {command}",
             self.network
         )
     }

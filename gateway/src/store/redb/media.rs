@@ -12,8 +12,8 @@ use ::redb::StorageBackend;
 use ::redb::backends::FileBackend;
 use tracing::error;
 
-use crate::identity::make_folder;
 use crate::store::engine::free_bytes;
+use crate::store::make_folder;
 
 /// Where a store's bytes are.
 pub(in crate::store) trait Media: Debug + Send + Sync + Sized + 'static {

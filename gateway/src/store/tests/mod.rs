@@ -228,7 +228,7 @@ async fn gateway_12_a_clock_step_changes_nothing() {
 
 /// Many writers share syncs; one alone does not wait for company.
 #[tokio::test]
-async fn mqtt_12_2_writes_that_wait_share_one_commit() {
+async fn writes_that_wait_share_one_commit() {
     let folder = tempfile::tempdir().unwrap();
     let media = power::Power::default();
     let syncs = || media.syncs();

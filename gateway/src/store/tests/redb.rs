@@ -147,11 +147,7 @@ async fn scenario_33_a_disk_that_is_read_only_for_a_while() {
         // Long enough for the file to be opened again, in vain.
         tokio::time::sleep(Duration::from_millis(600)).await;
     }
-    let errors = meter
-        .samples()
-        .into_iter()
-        .find(|it| it.labels == [("kind", "io".into())]);
-    assert_eq!(errors.unwrap().value, crate::state::Value::Counter(2));
+    assert_eq!(meter.errors("io").unwrap().get(), 2);
     power.remount(false);
     put(&store, "after", 8).await.unwrap();
     assert!(store.get("before".into()).await.unwrap().is_some());

@@ -15,7 +15,7 @@ use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, Swap};
 use weida_bridge::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic};
 
 use super::{Engine, open, settings};
-use crate::kept::{Kept, Letters, RouteStorage};
+use crate::persistence::{Kept, Letters, RouteStorage};
 
 /// Longest write that is waited for: a store without power says so, or says nothing.
 const PATIENCE: Duration = Duration::from_millis(250);

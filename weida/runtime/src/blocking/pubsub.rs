@@ -42,7 +42,7 @@ impl Publisher {
         self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) -> Self {
-        self.inner.admit(decide);
+        self.inner.set_admission(decide);
         self
     }
 

@@ -85,12 +85,12 @@ impl Publisher {
         self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) -> Self {
-        self.admit(decide);
+        self.set_admission(decide);
         self
     }
 
-    /// [`Publisher::with_admission`], by reference.
-    pub(crate) fn admit(
+    /// Like [`Publisher::with_admission`], for a publisher that is already shared.
+    pub fn set_admission(
         &self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) {

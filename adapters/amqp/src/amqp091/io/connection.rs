@@ -9,16 +9,18 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use lapin::options::{
     BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions,
-    BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions, ExchangeBindOptions,
-    ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
+    BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions, ExchangeDeclareOptions,
+    QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::FieldTable;
 use lapin::{ErrorKind, Event, ExchangeKind};
+use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::{from_properties, short, table, to_properties};
 use super::pulse::Pulse;
 use super::returns::Returns;
-use crate::amqp091::topology::{Binding, Bound, Exchange, Queue};
+use crate::amqp091::config::{Exchange, Queue};
+use crate::amqp091::topology::Binding;
 use crate::amqp091::value::{Properties, Received, Table};
 
 /// Why something at the broker did not work.
@@ -41,6 +43,9 @@ pub(crate) enum Fault {
     /// 0-9-1 has no spelling for it.
     #[error("the value cannot be encoded in AMQP 0-9-1")]
     Unsendable,
+    /// The negotiated `channel_max` is reached.
+    #[error("the connection has no free channel; raise channel_max at the broker")]
+    NoChannel,
 }
 
 impl Fault {
@@ -48,8 +53,25 @@ impl Fault {
     pub(crate) const fn code(&self) -> Option<u16> {
         match self {
             Self::Refused { code, .. } => Some(*code),
-            Self::Lost | Self::Silent | Self::Unsendable => None,
+            Self::Lost | Self::Silent | Self::Unsendable | Self::NoChannel => None,
         }
+    }
+
+    /// Describes the end of a connection with this fault.
+    pub(crate) fn disconnect(&self) -> Disconnect {
+        let (kind, reason) = match self.code() {
+            // An operator closed the connection, or the broker is shutting down.
+            Some(320) => (DisconnectKind::Refused, "the broker closed the connection"),
+            Some(_) => (
+                DisconnectKind::Refused,
+                "the broker closed the connection with an error",
+            ),
+            None => (
+                DisconnectKind::Lost,
+                "the connection to the broker was lost",
+            ),
+        };
+        Disconnect::new(kind, reason).with_detail(self)
     }
 }
 
@@ -60,6 +82,7 @@ pub(super) fn fault(error: &lapin::Error) -> Fault {
             text: error.get_message().as_str().into(),
         },
         ErrorKind::SerialisationError(_) => Fault::Unsendable,
+        ErrorKind::ChannelsLimitReached => Fault::NoChannel,
         _ => Fault::Lost,
     }
 }
@@ -224,7 +247,7 @@ impl Channel {
         exchange: &Exchange,
         arguments: Table,
     ) -> Result<(), Fault> {
-        let kind = match &*exchange.kind {
+        let kind = match exchange.kind() {
             "direct" => ExchangeKind::Direct,
             "fanout" => ExchangeKind::Fanout,
             "headers" => ExchangeKind::Headers,
@@ -235,7 +258,7 @@ impl Channel {
             passive: false,
             durable: exchange.durable,
             auto_delete: exchange.auto_delete,
-            internal: exchange.internal,
+            internal: false,
             nowait: false,
         };
         let name = short(&exchange.name)?;
@@ -267,24 +290,11 @@ impl Channel {
     pub(crate) async fn bind(&self, binding: &Binding) -> Result<(), Fault> {
         let source = short(&binding.exchange)?;
         let key = short(&binding.routing_key)?;
-        let arguments = table(binding.arguments.clone())?;
-        let bound = match &binding.to {
-            Bound::Queue(name) => {
-                let options = QueueBindOptions::default();
-                let bound = self
-                    .inner
-                    .queue_bind(short(name)?, source, key, options, arguments);
-                bound.await
-            }
-            Bound::Exchange(name) => {
-                let options = ExchangeBindOptions::default();
-                let bound = self
-                    .inner
-                    .exchange_bind(short(name)?, source, key, options, arguments);
-                bound.await
-            }
-        };
-        bound.map_err(failed)
+        let (queue, options) = (short(&binding.queue)?, QueueBindOptions::default());
+        let bound = self
+            .inner
+            .queue_bind(queue, source, key, options, FieldTable::default());
+        bound.await.map_err(failed)
     }
 
     /// Bounds the deliveries of each consumer that may be unsettled; before the first consumer, or it counts for none.

@@ -3,7 +3,6 @@
 //! | File | Job |
 //! | --- | --- |
 //! | `open` | an address to an open connection |
-//! | `dial` | TCP and TLS |
 //! | `sieve` | bytes of a broker that the library would end the connection over |
 //! | `pulse` | when the broker was last heard |
 //! | `returns` | published messages that came back |
@@ -12,7 +11,6 @@
 
 mod connection;
 mod convert;
-mod dial;
 mod open;
 mod pulse;
 mod returns;
@@ -21,6 +19,4 @@ mod sieve;
 pub(crate) use connection::{
     Answer, Change, Channel, Confirmation, Connection, Consume, Consumer, Delivered, Fault,
 };
-#[cfg(feature = "amqp10")]
-pub(crate) use dial::{Stream, dial};
-pub(crate) use open::{OpenError, open};
+pub(crate) use open::open;

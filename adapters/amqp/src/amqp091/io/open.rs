@@ -1,4 +1,4 @@
-//! An address to an open connection: our stream, our login, our limits. [amqp 1] [amqp 11]
+//! Dials a broker and performs the AMQP 0-9-1 handshake.
 
 use std::future::{Future, ready};
 use std::io::{self, Read, Write};
@@ -16,77 +16,52 @@ use lapin::tcp::AsyncTcpStream;
 use lapin::types::{LongString, ShortString};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
 use lapin::{ConnectionProperties, ErrorKind};
-use tokio::time::timeout;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
-use zeroize::Zeroizing;
+use weida_bridge::config::{Count, Secret};
+use weida_net::{BrokerUrl, Disconnect, dial, with_timeout};
 
 use super::connection::{Connection, Fault, fault};
-use super::dial::{self, dial};
 use super::pulse::Pulse;
 use super::returns::Returns;
 use super::sieve::Sieved;
-use crate::amqp091::addr::BrokerAddr;
 use crate::amqp091::config::{Broker, Mechanism};
-use crate::error::TlsError;
+use crate::broker::{tls_failure, vhost};
 
-/// Why there is no connection.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum OpenError {
-    /// No such name, or nobody answers there.
-    #[error("the broker cannot be reached")]
-    Unreachable(#[source] io::Error),
-    /// It took longer than `connect_timeout`.
-    #[error("the broker did not respond within connect_timeout")]
-    TooSlow,
-    /// Our own files.
-    #[error("cannot load the TLS files for the broker")]
-    Files(#[source] TlsError),
-    /// The file with our password.
-    #[error("cannot read the password for the broker")]
-    Secret(#[source] io::Error),
-    /// The broker's certificate, or what it thinks of ours.
-    #[error("the TLS handshake failed")]
-    Tls(#[source] io::Error),
-    /// Somebody answers who does not speak AMQP 0-9-1, or who will not have us.
-    #[error("the AMQP handshake failed")]
-    Refused(#[source] Fault),
-}
+/// The user name and password that brokers are installed with.
+const GUEST: &str = "guest";
 
-impl OpenError {
-    /// What TLS has to do with a read that failed. In 1.3 a broker judges our certificate when the handshake is over for us.
-    pub(crate) fn of_tls(error: &io::Error) -> Option<Self> {
-        let said = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-        Some(Self::Tls(io::Error::other(said.clone())))
+impl Broker {
+    pub(crate) fn user_name(&self) -> &str {
+        self.common.username.as_deref().unwrap_or(GUEST)
     }
 }
 
-/// Dials and logs in. `purpose` tells our connections apart in the broker's own tools.
+/// Dials and logs in. `purpose` tells the connections apart in the broker's own tools.
 pub(crate) async fn open(
     broker: &Broker,
-    addr: &BrokerAddr,
+    url: &BrokerUrl,
     purpose: &str,
-) -> Result<Connection, OpenError> {
+) -> Result<Connection, Disconnect> {
     let opened = async {
         let login = Login {
-            mechanism: broker.mechanism,
-            user_name: broker.user_name.clone(),
-            password: broker.password.read().map_err(OpenError::Secret)?,
+            mechanism: broker.amqp.mechanism,
+            user_name: broker.user_name().into(),
+            password: broker.password()?.unwrap_or_else(|| Secret::new(GUEST)),
         };
-        let stream = dial(addr, &broker.tls).await?;
-        handshake(broker, addr, purpose, login, stream).await
+        let stream = dial(url, broker.common.tls.as_ref(), &[]).await?;
+        handshake(broker, url, purpose, login, stream).await
     };
-    timeout(broker.connect_timeout, opened)
-        .await
-        .unwrap_or(Err(OpenError::TooSlow))
+    with_timeout(broker.connect_timeout(), Box::pin(opened)).await
 }
 
 async fn handshake(
     broker: &Broker,
-    addr: &BrokerAddr,
+    url: &BrokerUrl,
     purpose: &str,
     login: Login,
-    stream: dial::Stream,
-) -> Result<Connection, OpenError> {
+    stream: weida_net::Stream,
+) -> Result<Connection, Disconnect> {
+    let (frame_max, heartbeat) = (broker.amqp.frame_max.as_u32(), broker.amqp.heartbeat.get());
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
@@ -95,25 +70,26 @@ async fn handshake(
                 username: String::new(),
                 password: String::new(),
             },
-            host: addr.host.to_string(),
-            port: addr.port,
+            host: url.host.to_string(),
+            port: url.port,
         },
-        vhost: addr.vhost.to_string(),
+        vhost: vhost(url).to_owned(),
         query: AMQPQueryString {
-            frame_max: Some(broker.frame_max),
-            channel_max: Some(broker.channel_max),
-            heartbeat: Some(seconds(broker.heartbeat)),
+            frame_max: Some(frame_max),
+            channel_max: broker.amqp.channel_max.map(Count::as_u16),
+            heartbeat: Some(seconds(heartbeat)),
             ..AMQPQueryString::default()
         },
     };
-    let name = format!("{} ({purpose})", broker.connection_name);
+    let name = broker.amqp.connection_name.as_deref();
+    let name = format!("{} ({purpose})", name.unwrap_or("weida-gateway"));
     let properties = ConnectionProperties::default()
         .with_connection_name(name.into())
         .with_auth_provider(login);
     let kit = RuntimeParts::new(Tokio::current(), Streams(Tokio::current()));
     let returns = Returns::default();
-    let pulse = Pulse::new(broker.heartbeat);
-    let stream = Sieved::new(stream, broker.frame_max, returns.clone(), pulse.clone()).compat();
+    let pulse = Pulse::new(heartbeat);
+    let stream = Sieved::new(stream, frame_max, returns.clone(), pulse.clone()).compat();
     let stream = Mutex::new(Some(stream));
     // Called once: the library dials again only where it is told to.
     let connect = async move |_: AMQPUri, _: Runtime<_>| {
@@ -127,12 +103,19 @@ async fn handshake(
         .await
         .map(|inner| Connection::new(inner, returns, pulse))
         .map_err(|error| match error.kind() {
-            ErrorKind::ProtocolError(_) => OpenError::Refused(fault(&error)),
             ErrorKind::IOError(error) => {
-                OpenError::of_tls(error).unwrap_or(OpenError::Refused(Fault::Lost))
+                tls_failure(error).unwrap_or_else(|| Fault::Lost.disconnect())
             }
-            _ => OpenError::Refused(Fault::Lost),
+            _ => not_opened(broker, &fault(&error)),
         })
+}
+
+fn not_opened(broker: &Broker, fault: &Fault) -> Disconnect {
+    match fault.code() {
+        Some(403) => broker.bad_login().with_detail(fault),
+        Some(530 | 402) => broker.bad_vhost().with_detail(fault),
+        _ => fault.disconnect(),
+    }
 }
 
 /// Zero would switch heartbeats off.
@@ -144,7 +127,7 @@ fn seconds(time: Duration) -> u16 {
 struct Login {
     mechanism: Mechanism,
     user_name: Box<str>,
-    password: Zeroizing<Box<str>>,
+    password: Secret,
 }
 
 impl AuthProvider for Login {
@@ -164,7 +147,7 @@ impl AuthProvider for Login {
 
 impl Login {
     fn response(&self) -> Vec<u8> {
-        let (name, password) = (self.user_name.as_bytes(), self.password.as_bytes());
+        let (name, password) = (self.user_name.as_bytes(), self.password.expose().as_bytes());
         match self.mechanism {
             Mechanism::Plain => [b"\0", name, b"\0", password].concat(),
             Mechanism::AmqPlain => {
@@ -184,7 +167,7 @@ impl Login {
     }
 }
 
-type Socket = Compat<Sieved<dial::Stream>>;
+type Socket = Compat<Sieved<weida_net::Stream>>;
 
 /// tokio, with our own stream in place of a bare socket: the library gets TLS that is spoken already.
 #[derive(Debug, Clone)]
@@ -222,12 +205,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn amqp_16_a_refused_login_is_not_tried_in_a_storm() {
+        let broker = Broker::new("rabbit", crate::URLS.parse("amqp://localhost").unwrap());
+        for (code, is_broken) in [(403, true), (530, true), (320, false), (541, false)] {
+            let text = "why".into();
+            let disconnect = not_opened(&broker, &Fault::Refused { code, text });
+            let is_slow = disconnect.retry == weida_net::Retry::After(Duration::from_secs(30));
+            assert_eq!(
+                (disconnect.is_broken, is_slow),
+                (is_broken, is_broken),
+                "{code}"
+            );
+        }
+    }
+
+    #[test]
     fn amqp_11_each_mechanism_has_its_own_response() {
         let response = |mechanism| {
             let login = Login {
                 mechanism,
                 user_name: "gw".into(),
-                password: Zeroizing::new("pw".into()),
+                password: Secret::new("pw"),
             };
             login.response()
         };

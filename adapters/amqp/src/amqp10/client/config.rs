@@ -1,186 +1,185 @@
-//! What the connector is told: brokers and the routes on them, with every default and its reason. [amqp 18]
+//! The configuration tables of an AMQP 1.0 broker and its route ends.
 
-use std::time::Duration;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time};
+use weida_bridge::{MetaNames, Route};
 
-use weida_bridge::{MetaNames, Reconnect, Route};
+use crate::Durability;
+use crate::amqp10::config::{Body, SettleMode};
 
-use crate::amqp091::{BrokerAddr, BrokerTls, Secret};
+/// The placeholder in a destination address for a message's percent-encoded subject.
+pub const SUBJECT: &str = "{subject}";
 
-/// Everything one connector dials.
-#[derive(Debug, Clone, Default)]
-pub struct ConnectorConfig {
-    /// The brokers; names are unique.
-    pub brokers: Vec<Broker>,
-    /// Routes from a node to weida.
-    pub sources: Vec<NodeSource>,
-    /// Routes from weida to a node.
-    pub sinks: Vec<NodeSink>,
-    /// How long `run` may finish what is on its way after its stop was cancelled.
-    pub drain_timeout: Duration,
-}
-
-/// One existing broker. Start from [`Broker::new`] and change fields.
-#[derive(Debug, Clone)]
-pub struct Broker {
-    /// Name in logs, metrics and routes.
-    pub name: Box<str>,
-    /// Where it is; several are tried in turn. A virtual host other than `/` is asked for as RabbitMQ reads it: `vhost:NAME`.
-    pub addrs: Vec<BrokerAddr>,
-    /// How we log in. Default [`Mechanism::Anonymous`]; never negotiated down.
-    pub mechanism: Mechanism,
-    /// Login, for [`Mechanism::Plain`].
-    pub user_name: Box<str>,
-    /// Its secret.
-    pub password: Secret,
-    /// Sends the password without TLS off loopback. Default false.
-    pub allow_plaintext_password: bool,
-    /// Files for `amqps` addresses; read at every dial, so a new certificate counts from the next one on.
-    pub tls: BrokerTls,
-    /// From the first packet to an open connection, TLS included. Default 10 s.
-    pub connect_timeout: Duration,
-    /// Waits between two attempts.
-    pub reconnect: Reconnect,
-    /// What we call ourselves. Links that outlive connections belong to it, so two gateways have two. Default `weida-gateway`.
-    pub container_id: Box<str>,
-    /// Whether `container_id` is a default, which the gateway makes unique to its installation.
-    pub container_id_is_default: bool,
-    /// Silence after which the broker is given up; it is asked for half of that. Default 30 s.
-    pub idle_timeout: Duration,
-    /// Largest frame either way. Default 64 KiB.
-    pub max_frame_bytes: u32,
-    /// Longest wait for the answer to a link. Default 10 s.
-    pub attach_timeout: Duration,
-}
+/// An AMQP 1.0 broker. A virtual host is requested in RabbitMQ's form, `vhost:NAME`.
+pub type Broker = crate::Broker<AmqpOptions>;
 
 impl Broker {
-    /// A broker with the specification's defaults, where nobody logs in.
-    #[must_use]
-    pub fn new(name: &str, addr: BrokerAddr) -> Self {
-        Self {
-            name: name.into(),
-            addrs: vec![addr],
-            mechanism: Mechanism::Anonymous,
-            user_name: "".into(),
-            password: Secret::value(""),
-            allow_plaintext_password: false,
-            tls: BrokerTls::default(),
-            connect_timeout: Duration::from_secs(10),
-            reconnect: Reconnect::default(),
-            container_id: "weida-gateway".into(),
-            container_id_is_default: true,
-            idle_timeout: Duration::from_secs(30),
-            max_frame_bytes: 64 << 10,
-            attach_timeout: Duration::from_secs(10),
-        }
+    pub(super) fn container_id(&self) -> &str {
+        self.amqp.container_id.as_deref().unwrap_or("weida-gateway")
     }
 }
 
-/// How we log in at a broker. [amqp 11]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The keys that an AMQP 1.0 broker adds to `[[broker]]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BrokerOptions {
+    /// Settings of the AMQP 1.0 connections.
+    pub amqp: AmqpOptions,
+}
+
+/// Settings of the AMQP 1.0 connections.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct AmqpOptions {
+    /// The SASL mechanism. The default is `PLAIN` with `username`, and otherwise `ANONYMOUS`.
+    pub mechanism: Option<Mechanism>,
+    /// The container ID. Gateways with the same one take over each other's links. The default is
+    /// `gateway.name` followed by the ID of the gateway's key.
+    pub container_id: Option<String>,
+    /// The silence after which the connection is closed.
+    #[default(Time::new(30 * SECOND))]
+    pub idle_timeout: Time<SECOND, HOUR>,
+    /// The largest frame in either direction.
+    #[default(Size::new(64 * KIB))]
+    pub max_frame_size: Size<KIB, { 16 * MIB }>,
+    /// How long the broker may take to attach a link.
+    #[default(Time::new(10 * SECOND))]
+    pub attach_timeout: Time<100, HOUR>,
+}
+
+impl AmqpOptions {
+    pub(super) fn mechanism(&self, has_user: bool) -> Mechanism {
+        self.mechanism.unwrap_or(match has_user {
+            true => Mechanism::Plain,
+            false => Mechanism::Anonymous,
+        })
+    }
+}
+
+/// A SASL mechanism of AMQP 1.0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
 pub enum Mechanism {
-    /// As nobody in particular.
-    Anonymous,
-    /// Login and password.
+    /// A user name and password.
     Plain,
-    /// Our TLS client certificate.
+    /// The client certificate in `tls`.
     External,
+    /// No login.
+    Anonymous,
 }
 
-impl Mechanism {
-    /// Its name on the wire.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Anonymous => "ANONYMOUS",
-            Self::Plain => "PLAIN",
-            Self::External => "EXTERNAL",
-        }
-    }
+/// `from` at an AMQP 1.0 broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SourceConfig {
+    /// An existing queue, instead of `address`. Its address is `/queues/NAME` at RabbitMQ 4, and
+    /// the name itself at other brokers.
+    pub queue: Option<String>,
+    /// The address to receive from, as the broker spells it.
+    pub address: Option<String>,
+    /// The most unsettled deliveries.
+    #[default(Count::new(128))]
+    pub credit: Count<1, 65_535>,
+    /// How a message's body becomes the payload.
+    pub body: Body,
+    /// The receiver settle mode.
+    pub settle: SettleMode,
 }
 
-/// A route from a node of a broker to weida.
+/// `to` at an AMQP 1.0 broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SinkConfig {
+    /// An existing queue, instead of `address`. Its address is `/queues/NAME` at RabbitMQ 4, and
+    /// the name itself at other brokers.
+    pub queue: Option<String>,
+    /// The address to send to, as the broker spells it. `{subject}` in it stands for each
+    /// message's subject, as in `"/exchanges/events/{subject}"`.
+    pub address: Option<String>,
+    /// The template for the subject. The default is `"{topic}"`.
+    pub topic: Option<String>,
+    /// Whether messages are marked as durable.
+    #[default(true)]
+    pub durable: bool,
+    /// Sends messages settled, so that the broker confirms nothing and they may be lost.
+    pub settled: bool,
+    /// What the broker's `accepted` outcome means. The default is `accepted`.
+    pub sink_durability: Option<Durability>,
+    /// Makes the route carry requests, and selects how replies return. The default is `dynamic`.
+    pub reply: Option<ReplyVia>,
+}
+
+/// How the reply to a request returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplyVia {
+    /// Through an address that the broker creates for the connection.
+    Dynamic,
+    /// Not at all. The requester gets an empty reply once the broker has accepted the request.
+    None,
+}
+
+/// A route from an address of the broker.
 #[derive(Debug, Clone)]
 pub struct NodeSource {
-    /// The half every adapter shares.
+    /// The route.
     pub route: Route,
-    /// Name of the broker.
-    pub broker: Box<str>,
-    /// The node, as this broker spells it: `/queues/orders` (RabbitMQ 4), `/queue/orders` (RabbitMQ 3), `orders` (others).
+    /// The address. With `table.queue`, each connection derives it from the broker's product.
     pub address: Box<str>,
-    /// Messages that may be unsettled: the route's whole window. Default 128.
-    pub credit: u16,
-    /// Leaves it to the broker to settle after it heard an outcome. Default false.
-    pub settles_second: bool,
+    /// The `from` table.
+    pub table: SourceConfig,
     /// Whether a message that is too large to buffer (128 MiB) stops the route and stays at the
-    /// broker. By default it is rejected, and its dead letter has no payload.
+    /// broker. Otherwise it is rejected, and its dead letter has no payload.
     pub stops_at_oversize: bool,
-    /// The topic of a message without a subject. Default empty.
+    /// The topic of a message without a subject.
     pub default_topic: Box<str>,
-    /// A body that is one string or binary value is taken as it reads, not as it is encoded. Default false.
-    pub text_body: bool,
-    /// Application properties that stay behind. With any, those beyond the bound stay behind too instead of ending the message.
+    /// The headers that the route removes, which do not count against the size limit.
     pub drop_meta: MetaNames,
 }
 
 impl NodeSource {
-    /// A route with the specification's defaults.
+    /// Creates a source with default settings.
     #[must_use]
-    pub fn new(route: Route, broker: &str, address: &str) -> Self {
+    pub fn new(route: Route, address: &str) -> Self {
         Self {
             route,
-            broker: broker.into(),
             address: address.into(),
-            credit: 128,
-            settles_second: false,
+            table: SourceConfig::default(),
             stops_at_oversize: false,
             default_topic: Box::default(),
-            text_body: false,
             drop_meta: MetaNames::default(),
         }
     }
 }
 
-/// A route from weida to a node of a broker.
+/// A route to an address of the broker.
 #[derive(Debug, Clone)]
 pub struct NodeSink {
-    /// The half every adapter shares; its `topic` template makes the subject.
+    /// The route. Its template makes the subject.
     pub route: Route,
-    /// Name of the broker.
-    pub broker: Box<str>,
-    /// The node, as this broker spells it: `/queues/orders` (RabbitMQ 4), `/exchange/events` (RabbitMQ 3), `events` (others). With
-    /// [`SUBJECT`] in it every message names an address of its own, as exchanges of RabbitMQ 4 want it: `/exchanges/events/{subject}`.
+    /// The address. With `table.queue`, each connection derives it from the broker's product.
     pub address: Box<str>,
-    /// Messages ask to survive a power loss. Default true.
-    pub durable: bool,
-    /// What the operator says of the node: durable messages that it accepted are on stable storage. Default false.
-    pub stored: bool,
-    /// Reply routes: how the answer is found.
-    pub reply: ReplyVia,
+    /// The `to` table.
+    pub table: SinkConfig,
 }
 
 impl NodeSink {
-    /// A route with the specification's defaults.
+    /// Creates a sink with default settings.
     #[must_use]
-    pub fn new(route: Route, broker: &str, address: &str) -> Self {
+    pub fn new(route: Route, address: &str) -> Self {
         Self {
             route,
-            broker: broker.into(),
             address: address.into(),
-            durable: true,
-            stored: false,
-            reply: ReplyVia::Dynamic,
+            table: SinkConfig::default(),
         }
     }
 }
 
-/// Stands in an address for the subject of a message, which is percent-encoded there.
-pub const SUBJECT: &str = "{subject}";
-
-/// How the answer of a responder at a broker comes back. [amqp 7]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplyVia {
-    /// A node that the broker makes for this connection, gone with it.
-    Dynamic,
-    /// None: the requester hears an empty reply as soon as the broker has the request.
-    None,
+impl SinkConfig {
+    /// Returns whether an accepted durable message is on stable storage.
+    pub(crate) fn stores(&self) -> bool {
+        self.sink_durability == Some(Durability::Stored)
+    }
 }

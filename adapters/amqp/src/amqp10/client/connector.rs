@@ -1,149 +1,114 @@
-//! The connector's public face: make, run.
+//! Starts and stops the routes of one broker.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span};
-use weida_bridge::{Fabric, FabricError, Scope};
+use weida_bridge::{ComponentContext, ConnectionState, FabricError, Scope};
+use weida_net::{Disconnect, keep_connected};
 
-use super::check::{ConfigError, Refused};
-use super::config::{Broker, ConnectorConfig};
+use super::config::{Broker, NodeSink, NodeSource};
 use super::dialler::{Dialler, User};
-use crate::amqp091::{BrokerMetrics, session};
 use crate::bridge::{NodeReader, NodeWriter};
+use crate::broker::NOT_CONNECTED;
 use crate::error::RunError;
+use crate::metrics::BrokerMetrics;
 
-/// The client of existing brokers over AMQP 1.0, ready to dial.
-///
-/// ```no_run
-/// use std::sync::Arc;
-/// use tokio_util::sync::CancellationToken;
-/// use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig};
-/// use weida_bridge::Fabric;
-///
-/// # async fn demo(fabric: Arc<dyn Fabric>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
-/// let artemis = Broker::new("artemis", "amqp://127.0.0.1".parse()?);
-/// let config = ConnectorConfig { brokers: vec![artemis], ..ConnectorConfig::default() };
-/// Connector::new(config, fabric)?.run(stop).await?;
-/// # Ok(()) }
-/// ```
+/// How long closing a connection may take.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A broker and its routes.
+#[derive(Debug, Clone)]
+pub struct ConnectorConfig {
+    /// The broker.
+    pub broker: Broker,
+    /// The routes that receive from it.
+    pub sources: Vec<NodeSource>,
+    /// The routes that send to it.
+    pub sinks: Vec<NodeSink>,
+    /// How long messages in flight may take to finish on shutdown.
+    pub drain_timeout: Duration,
+}
+
+/// The client of one AMQP 1.0 broker.
 pub struct Connector {
-    diallers: Vec<Dialler>,
-    metrics: Vec<(Arc<str>, Arc<BrokerMetrics>)>,
+    broker: Arc<Broker>,
+    users: Vec<User>,
+    metrics: Arc<BrokerMetrics>,
     drain: Duration,
-    anew: watch::Sender<()>,
 }
 
 impl Connector {
-    /// Checks everything and opens nothing.
+    /// Takes the route ends from `cx`. Nothing connects until [`run`](Self::run).
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with every reason found.
-    pub fn new(config: ConnectorConfig, fabric: Arc<dyn Fabric>) -> Result<Self, ConfigError> {
-        config.check()?;
-        let mut made = Self {
-            diallers: Vec::new(),
-            metrics: Vec::new(),
-            drain: config.drain_timeout,
-            anew: watch::Sender::new(()),
-        };
-        let mut refused = Vec::new();
-        for broker in &config.brokers {
-            made.add(broker, &config, &fabric, &mut refused);
-        }
-        match refused.is_empty() {
-            true => Ok(made),
-            false => Err(ConfigError { refused }),
-        }
-    }
-
-    fn add(
-        &mut self,
-        broker: &Broker,
-        config: &ConnectorConfig,
-        fabric: &Arc<dyn Fabric>,
-        refused: &mut Vec<Refused>,
-    ) {
-        let sources = config.sources.iter().filter(|it| it.broker == broker.name);
-        let sources: Vec<_> = sources.collect();
-        let sinks = config.sinks.iter().filter(|it| it.broker == broker.name);
-        let sinks: Vec<_> = sinks.collect();
-        let metrics = BrokerMetrics::new(sources.len() + sinks.len(), Instant::now());
-        let metrics = Arc::new(metrics);
-        let shown = session(&broker.name, &broker.addrs);
+    /// Fails if `cx` lacks one of the route ends.
+    pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, FabricError> {
+        let broker = Arc::new(config.broker);
+        let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
+        let (container_id, origin) = (broker.container_id(), broker.session());
         let mut users = Vec::new();
-        let mut unknown = |route: &str, source: FabricError| {
-            refused.push(Refused::Fabric {
-                route: route.into(),
-                source,
-            });
-        };
-        let owner = &broker.container_id;
-        for source in sources {
-            match NodeReader::new(source.clone(), owner, &**fabric, &metrics, &shown) {
-                Ok(reader) => users.push(User::Reader(Box::new(reader))),
-                Err(error) => unknown(source.route.id.as_str(), error),
-            }
+        for source in config.sources {
+            let reader = NodeReader::new(source, container_id, cx, &metrics, &origin)?;
+            users.push(User::Reader(Box::new(reader)));
         }
-        for sink in sinks {
-            match NodeWriter::new(sink.clone(), owner, &**fabric, &metrics) {
-                Ok(writer) => users.push(User::Writer(Box::new(writer))),
-                Err(error) => unknown(sink.route.id.as_str(), error),
-            }
+        for sink in config.sinks {
+            let writer = NodeWriter::new(sink, container_id, cx, &metrics)?;
+            users.push(User::Writer(Box::new(writer)));
         }
         if users.is_empty() {
-            // Without a route there is a connection all the same, so that the state of the broker is known.
             users.push(User::Nobody);
         }
-        let shared = Arc::new(broker.clone());
-        for (number, user) in users.into_iter().enumerate() {
-            self.diallers.push(Dialler {
-                broker: Arc::clone(&shared),
-                metrics: Arc::clone(&metrics),
-                number,
-                user,
-                anew: self.anew.clone(),
-            });
-        }
-        self.metrics.push(((*broker.name).into(), metrics));
+        Ok(Self {
+            broker,
+            users,
+            metrics,
+            drain: config.drain_timeout,
+        })
     }
 
-    /// Counters and state of every broker, by name. They outlive the connector.
+    /// Returns the broker's status and metrics.
     #[must_use]
-    pub fn metrics(&self) -> Vec<(Arc<str>, Arc<BrokerMetrics>)> {
-        self.metrics.clone()
+    pub const fn metrics(&self) -> &Arc<BrokerMetrics> {
+        &self.metrics
     }
 
-    /// What drops every connection and dials anew, also for a route that stopped because somebody took its link over.
-    pub fn reconnect(&self) -> impl Fn() + Send + Sync + use<> {
-        let anew = self.anew.clone();
-        move || anew.send_replace(())
-    }
-
-    /// Keeps every route connected until `stop`, then settles what is on its way and says goodbye.
+    /// Keeps every route connected until `stop`, then settles the messages in flight and closes.
     ///
     /// # Errors
     ///
-    /// [`RunError::Panicked`] when a task panicked; the others are drained first.
+    /// Returns [`RunError::Panicked`] if a task panicked. The others are drained first.
     ///
     /// # Cancel safety
     ///
-    /// Dropped, every connection is cut and every task ends.
+    /// Dropping the future aborts all connections and tasks.
     pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
         let Self {
-            diallers, drain, ..
+            broker,
+            users,
+            metrics,
+            drain,
         } = self;
-        // Last words included, which have two seconds.
-        let mut routes = Scope::new(&stop, drain + Duration::from_secs(3));
-        for dialler in diallers {
-            let span =
-                error_span!("broker", broker = %dialler.broker.name, number = dialler.number);
-            let stop = routes.token().clone();
-            routes.spawn(dialler.run(stop, drain).instrument(span));
+        metrics.reset_gauges();
+        let (mut routes, pool) = (Scope::new(&stop, drain + CLOSE_TIMEOUT), broker.pool());
+        let statuses: Vec<_> = users.iter().map(|_| metrics.status.connection()).collect();
+        for (number, (user, status)) in users.into_iter().zip(statuses).enumerate() {
+            let span = error_span!("broker", broker = %broker.name, number);
+            let (broker, pool, stop) = (Arc::clone(&broker), pool.clone(), routes.token().clone());
+            let mut dialler = Dialler {
+                broker,
+                user,
+                drain,
+            };
+            let task = async move {
+                let waiting = |reason: &'static str| ConnectionState::Reconnecting(reason.into());
+                dialler.user.set_state(waiting(NOT_CONNECTED));
+                keep_connected(&mut dialler, &pool, status, &stop).await;
+                dialler.user.set_state(waiting(Disconnect::SHUTDOWN.reason));
+            };
+            routes.spawn(task.instrument(span));
         }
         let mut panicked = false;
         while !stop.is_cancelled() && !panicked {
@@ -167,7 +132,7 @@ impl Connector {
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Connector")
-            .field("brokers", &self.metrics.len())
+            .field("broker", &self.broker.name)
             .finish_non_exhaustive()
     }
 }

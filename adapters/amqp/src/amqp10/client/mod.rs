@@ -1,26 +1,26 @@
-//! The client of existing brokers over AMQP 1.0: a connection for each route, with one link to its node. [amqp 4] [amqp 5.3]
+//! The client of AMQP 1.0 brokers. Each route has its own connection with one link;
+//! `docs/decisions/0043-amqp10-client.md` explains why.
 //!
-//! ```text
-//!  dial, log in, open ──> attach ──> messages and outcomes ──> ended: its reason ──> wait ──> dial
-//! ```
-//!
-//! | File | Job |
+//! | Module | Job |
 //! | --- | --- |
-//! | `config`, `check` | what it is told, and what it refuses |
-//! | `connector` | the public face: make, run |
-//! | `dialler` | connections that follow each other |
-//! | `wire` | one of them: the socket, and the rules that listeners have too |
-//!
-//! Why each route has a connection of its own is told in `docs/decisions/0043-amqp10-client.md`.
+//! | `config` | the configuration tables |
+//! | `adapter`, `probe` | validation, and the interface to the gateway |
+//! | `connector` | starts and stops the routes |
+//! | `dialler` | keeps one route connected |
+//! | `wire` | the socket and protocol state of one connection |
 
-mod check;
+mod adapter;
 mod config;
 mod connector;
 mod dialler;
+mod probe;
 mod wire;
 
-pub use check::{ConfigError, Refused};
-pub use config::{Broker, ConnectorConfig, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT};
-pub use connector::Connector;
+pub use adapter::Amqp10Broker;
+pub use config::{
+    AmqpOptions, Broker, BrokerOptions, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT,
+    SinkConfig, SourceConfig,
+};
+pub use connector::{Connector, ConnectorConfig};
 
 pub(crate) use wire::{Fault, Wire};

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
 use zeroize::Zeroizing;
 
 use super::config::{Broker, Mechanism};
@@ -14,7 +15,8 @@ use crate::amqp10::codec::{Attach, Condition, ErrorBody};
 use crate::amqp10::config::{OUT_BYTES, SECTIONS_BYTES};
 use crate::amqp10::io::Input;
 use crate::amqp10::state::{Calling, Connection, Event, LinkId, Terms, Violation};
-use crate::amqp091::{BrokerAddr, OpenError, Stream, dial};
+use crate::bridge::rabbitmq_queue_address;
+use crate::broker::{tls_failure, vhost};
 
 /// Longest wait for a broker that does not read our last words.
 const FAREWELL: Duration = Duration::from_secs(2);
@@ -49,6 +51,23 @@ impl Fault {
     pub(crate) fn is(&self, condition: Condition) -> bool {
         self.error().is_some_and(|error| error.is(condition))
     }
+
+    /// Describes the end of a connection with this fault.
+    pub(super) fn disconnect(&self) -> Disconnect {
+        let (kind, reason) = match self {
+            Self::Closed(Some(_)) if !self.is(Condition::ConnectionForced) => (
+                DisconnectKind::Refused,
+                "the broker closed the connection with an error",
+            ),
+            Self::Closed(_) => (DisconnectKind::Refused, "the broker closed the connection"),
+            Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
+            Self::Lost | Self::Silent | Self::Broken(_) => (
+                DisconnectKind::Lost,
+                "the connection to the broker was lost",
+            ),
+        };
+        Disconnect::new(kind, reason).with_detail(self)
+    }
 }
 
 impl fmt::Display for Fault {
@@ -71,15 +90,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Why there is no connection.
-#[derive(Debug)]
-pub(crate) enum NotOpen {
-    /// There is nobody to talk to.
-    Dial(OpenError),
-    /// There is, and it will not have us.
-    Refused(Fault),
-}
-
 /// An open connection.
 pub(crate) struct Wire {
     read: ReadHalf<Stream>,
@@ -89,7 +99,7 @@ pub(crate) struct Wire {
     /// TLS may hold back the end of what was written.
     unflushed: bool,
     /// What TLS said, if that ended the connection.
-    not_secured: Option<OpenError>,
+    not_secured: Option<Disconnect>,
     /// Our session; answers to requesters have one of their own.
     session: u16,
     attach_timeout: Duration,
@@ -102,17 +112,17 @@ impl Wire {
     /// Dials, logs in, opens, and begins a session.
     pub(crate) async fn open(
         broker: &Broker,
-        addr: &BrokerAddr,
+        url: &BrokerUrl,
         anew: watch::Receiver<()>,
-    ) -> Result<Self, NotOpen> {
+    ) -> Result<Self, Disconnect> {
         let opened = async {
-            let calling = calling(broker, addr)?;
-            let stream = dial(addr, &broker.tls).await.map_err(NotOpen::Dial)?;
+            let calling = calling(broker, url)?;
+            let stream = dial(url, broker.common.tls.as_ref(), &[]).await?;
             let (read, write) = split(stream);
             let terms = Terms {
-                container_id: broker.container_id.clone(),
-                max_frame_bytes: broker.max_frame_bytes,
-                idle_timeout: broker.idle_timeout,
+                container_id: broker.container_id().into(),
+                max_frame_bytes: broker.amqp.max_frame_size.as_u32(),
+                idle_timeout: broker.amqp.idle_timeout.get(),
                 // The route's own, and one for each requester that is answered.
                 channel_max: 63,
                 // The one link that brings messages has a bound that does not end it.
@@ -128,7 +138,7 @@ impl Wire {
                 unflushed: false,
                 not_secured: None,
                 session: 0,
-                attach_timeout: broker.attach_timeout,
+                attach_timeout: broker.amqp.attach_timeout.get(),
                 is_rabbitmq: false,
                 anew,
             };
@@ -142,7 +152,7 @@ impl Wire {
                     Err(fault) => {
                         return Err(wire
                             .not_secured
-                            .map_or(NotOpen::Refused(fault), NotOpen::Dial));
+                            .unwrap_or_else(|| not_opened(broker, &fault)));
                     }
                 }
             }
@@ -150,9 +160,7 @@ impl Wire {
             wire.session = wire.machine.begin().unwrap_or_default();
             Ok(wire)
         };
-        timeout(broker.connect_timeout, opened)
-            .await
-            .unwrap_or(Err(NotOpen::Dial(OpenError::TooSlow)))
+        with_timeout(broker.connect_timeout(), Box::pin(opened)).await
     }
 
     /// The rules, and what they allow now.
@@ -163,6 +171,14 @@ impl Wire {
     /// Returns whether the broker identified itself as RabbitMQ.
     pub(crate) const fn is_rabbitmq(&self) -> bool {
         self.is_rabbitmq
+    }
+
+    /// Returns the address of a queue at this broker.
+    pub(crate) fn queue_address(&self, queue: &str) -> Box<str> {
+        match self.is_rabbitmq {
+            true => rabbitmq_queue_address(queue).into(),
+            false => queue.into(),
+        }
     }
 
     /// Whether what waits for the socket leaves room for a message.
@@ -285,7 +301,7 @@ impl Wire {
                 Ok(count @ 1..) => self.input.came(count),
                 Ok(0) => return Err(Fault::Lost),
                 Err(error) => {
-                    self.not_secured = OpenError::of_tls(&error);
+                    self.not_secured = tls_failure(&error);
                     return Err(Fault::Lost);
                 }
             },
@@ -309,47 +325,58 @@ async fn put<W: AsyncWrite + Unpin>(write: &mut W, out: &mut BytesMut) -> std::i
     }
 }
 
-/// What we say when the broker asks who we are, and whom we want.
-fn calling(broker: &Broker, addr: &BrokerAddr) -> Result<Calling, NotOpen> {
-    let response = match broker.mechanism {
+fn not_opened(broker: &Broker, fault: &Fault) -> Disconnect {
+    if fault.is(Condition::UnauthorizedAccess) {
+        broker.bad_login().with_detail(fault)
+    } else if fault.is(Condition::NotAllowed) || fault.is(Condition::NotFound) {
+        broker.bad_vhost().with_detail(fault)
+    } else {
+        fault.disconnect()
+    }
+}
+
+/// Returns the SASL response and the host name to open.
+fn calling(broker: &Broker, url: &BrokerUrl) -> Result<Calling, Disconnect> {
+    let user = broker.common.username.as_deref();
+    let (mechanism, response) = match broker.amqp.mechanism(user.is_some()) {
         Mechanism::Plain => {
-            let read = broker.password.read();
-            let password = read.map_err(|error| NotOpen::Dial(OpenError::Secret(error)))?;
-            let name = broker.user_name.as_bytes();
-            Zeroizing::new([b"\0", name, b"\0", password.as_bytes()].concat())
+            let (user, password) = (user.unwrap_or_default(), broker.password()?);
+            let password = password.as_ref().map_or("", |secret| secret.expose());
+            (
+                "PLAIN",
+                [b"\0", user.as_bytes(), b"\0", password.as_bytes()].concat(),
+            )
         }
-        // Brokers log it, so it names the program and nobody.
-        Mechanism::Anonymous => Zeroizing::new(b"weida".to_vec()),
-        // The certificate says it all.
-        Mechanism::External => Zeroizing::default(),
+        // Brokers log this trace text.
+        Mechanism::Anonymous => ("ANONYMOUS", b"weida".to_vec()),
+        Mechanism::External => ("EXTERNAL", Vec::new()),
     };
-    let hostname = match &*addr.vhost {
-        "/" => addr.host.clone(),
+    let hostname = match vhost(url) {
+        "/" => url.host.clone(),
         vhost => format!("vhost:{vhost}").into(),
     };
     Ok(Calling {
-        mechanism: broker.mechanism.as_str().into(),
-        response,
+        mechanism: mechanism.into(),
+        response: Zeroizing::new(response),
         hostname: Some(hostname),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::Secret;
+
     use super::*;
-    use crate::amqp091::Secret;
+    use crate::URLS;
 
     #[test]
     fn amqp_11_each_mechanism_has_its_own_response() {
-        let of = |mechanism, addr: &str| {
-            let addr: BrokerAddr = addr.parse().unwrap();
-            let broker = Broker {
-                mechanism,
-                user_name: "gw".into(),
-                password: Secret::value("pw"),
-                ..Broker::new("hub", addr.clone())
-            };
-            let calling = calling(&broker, &addr).unwrap();
+        let of = |mechanism, url: &str| {
+            let mut broker = Broker::new("hub", URLS.parse(url).unwrap());
+            broker.amqp.mechanism = Some(mechanism);
+            broker.common.username = Some("gw".into());
+            broker.common.password = Some(Secret::new("pw"));
+            let calling = calling(&broker, &broker.urls[0]).unwrap();
             assert!(!format!("{calling:?}").contains("pw"));
             (calling.response.to_vec(), calling.hostname.unwrap())
         };
@@ -357,6 +384,21 @@ mod tests {
         assert_eq!((&*response, &*hostname), (&b"\0gw\0pw"[..], "hub.example"));
         let (response, hostname) = of(Mechanism::External, "amqp://hub.example/eu");
         assert_eq!((&*response, &*hostname), (&b""[..], "vhost:eu"));
+    }
+
+    #[test]
+    fn amqp_16_a_refused_login_is_not_tried_in_a_storm() {
+        let broker = Broker::new("hub", URLS.parse("amqp://localhost").unwrap());
+        let closed = |condition| Fault::Closed(Some(ErrorBody::new(condition, "why")));
+        for (fault, is_broken) in [
+            (closed(Condition::UnauthorizedAccess), true),
+            (closed(Condition::NotAllowed), true),
+            (closed(Condition::ConnectionForced), false),
+            (closed(Condition::InternalError), false),
+            (Fault::Lost, false),
+        ] {
+            assert_eq!(not_opened(&broker, &fault).is_broken, is_broken, "{fault}");
+        }
     }
 
     /// What an operator reads is what the broker said.

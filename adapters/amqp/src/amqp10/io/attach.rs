@@ -108,7 +108,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
             if goes_on && !lasts {
                 return no_terminus();
             }
-            if wanted > u32::from(lasts) && host.config.strict_terminus {
+            if wanted > u32::from(lasts) && host.config.options.amqp.strict_terminus {
                 return unsupported(
                     "the requested terminus durability is not supported for senders",
                 );
@@ -127,7 +127,9 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                     return unsupported("dynamic targets are not supported");
                 }
                 // An answer may come there as well: many clients have one such link for all that they say.
-                Some(Target::Node { address: None, .. }) if host.config.anonymous_relay || asks => {
+                Some(Target::Node { address: None, .. })
+                    if host.config.options.amqp.anonymous_relay || asks =>
+                {
                     return Ok(Granted::Relay(accepted(Target::node(None))));
                 }
                 Some(Target::Node { address, .. }) => address.as_deref(),
@@ -141,7 +143,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 return Ok(Granted::Answers(accepted));
             }
             let mut inlets = host.inlets.iter();
-            let found = inlets.find(|it| bare(&it.config.address) == bare(address));
+            let found = inlets.find(|it| bare(&it.config.table.address) == bare(address));
             let found = found.filter(|_| address.len() <= MAX_ADDRESS);
             let inlet = allowed(host, caller, address, attach.role, found)?;
             let mut target = Target::node(Some(address));
@@ -153,7 +155,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 (*durable, *expiry) = (1, Expiry::Never);
             }
             let accepted = Accepted {
-                credit: inlet.config.credit,
+                credit: inlet.config.table.credit.as_u32(),
                 ..accepted(target)
             };
             Ok(Granted::In(Arc::clone(inlet), accepted))
@@ -162,11 +164,13 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
             let Some(source) = &attach.source else {
                 return unsupported("a receiving link requires a source");
             };
-            if attach.rcv_settle_mode == ReceiverSettleMode::Second && host.config.strict_terminus {
+            if attach.rcv_settle_mode == ReceiverSettleMode::Second
+                && host.config.options.amqp.strict_terminus
+            {
                 return unsupported("rcv-settle-mode second is not supported; use first");
             }
             let asks_for_state = source.durable > 0 || source.expiry == Expiry::Never;
-            let refuses_state = asks_for_state && host.config.strict_terminus;
+            let refuses_state = asks_for_state && host.config.options.amqp.strict_terminus;
             let accepted = |source| Accepted {
                 source: Some(source),
                 target: attach.target.clone(),
@@ -211,7 +215,7 @@ pub(super) fn judge(host: &Host, caller: &Caller, attach: &Attach) -> Result<Gra
                 true => (None, Value::Null),
                 false => topic_filter(&source.filter),
             };
-            if filter != source.filter && host.config.require_filters {
+            if filter != source.filter && host.config.options.amqp.require_filters {
                 return unsupported("a requested filter is not supported on this address");
             }
             let keeps = host.keeps(caller.principal.as_str()) && outlet.can_keep();
@@ -263,7 +267,7 @@ fn allowed<'a, T>(
         Role::Receiver => RefusedOp::Subscribe,
     };
     let (condition, text) = match found {
-        Some(_) if host.config.disclose => (
+        Some(_) if host.config.options.amqp.reveal_auth_errors => (
             Condition::UnauthorizedAccess,
             "access to this address is denied",
         ),

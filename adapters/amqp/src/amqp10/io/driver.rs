@@ -17,6 +17,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
+use weida_bridge::config::AuthMethod;
 use weida_bridge::newcomers::Newcomer;
 use weida_bridge::{BoxFuture, Principal};
 
@@ -30,10 +31,11 @@ use super::outs::{Outs, Sends};
 use super::seen::Seen;
 use crate::amqp10::Caller;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
-use crate::amqp10::config::{AuthMethod, FULL_BYTES, HELD_BYTES, OUT_BYTES};
+use crate::amqp10::config::{FULL_BYTES, HELD_BYTES, OUT_BYTES};
 use crate::amqp10::metrics::{Closed, Refusal};
 use crate::amqp10::state::{Connection, Event, LinkId, Terms};
 use crate::bridge::{Inlets, Said, Settled};
+use crate::metrics::add;
 
 /// Bytes read ahead of the machine.
 const CHUNK: usize = 64 << 10;
@@ -84,13 +86,23 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         open_until: Instant,
     ) -> Self {
         let config = &host.config;
-        let anonymous = config.auth.contains(&AuthMethod::Anonymous);
+        // A client may want a link to every address, on one session or on one session each.
+        let links = u16::try_from(host.inlets.len() + host.outlets.len()).unwrap_or(u16::MAX);
+        let anonymous = config.common.auth.contains(&AuthMethod::Anonymous);
         let terms = Terms {
-            container_id: config.container_id.clone(),
-            mechanisms: login::mechanisms(&config.auth, certified.is_some()),
+            container_id: config
+                .options
+                .amqp
+                .container_id
+                .as_deref()
+                .unwrap_or("weida-gateway")
+                .into(),
+            mechanisms: login::mechanisms(&config.common.auth, certified.is_some()),
             anonymous,
-            max_frame_bytes: config.max_frame_bytes,
-            idle_timeout: config.idle_timeout,
+            max_frame_bytes: config.options.amqp.max_frame_size.as_u32(),
+            idle_timeout: config.options.amqp.idle_timeout.get(),
+            channel_max: Terms::default().channel_max.max(links),
+            handle_max: Terms::default().handle_max.max(links.into()),
             max_partial_bytes: config.max_encoded_bytes().saturating_mul(2),
             // What is read at once may come on top.
             ahead_bytes: (HELD_BYTES - FULL_BYTES) / 4 * 3,
@@ -136,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let mut unflushed = false;
         let closed = loop {
             if self.open_until.is_none() && newcomer.take().is_some() {
-                self.host.metrics.sessions.add(1);
+                self.host.metrics.sessions.inc();
             }
             self.receive();
             self.connection.set_full(self.is_full());
@@ -172,7 +184,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             };
             let due = self.next_deadline(stopping);
             self.reads = waits < OUT_BYTES
-                && self.input.bytes.len() < CHUNK.max(self.host.config.max_frame_bytes as usize)
+                && self.input.bytes.len()
+                    < CHUNK.max(self.host.config.options.amqp.max_frame_size.get())
                 && self.held_bytes() < HELD_BYTES
                 && !self.connection.is_over();
             let sends = match stopping {
@@ -237,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             }
         };
         if newcomer.is_none() {
-            self.host.metrics.sessions.sub(1);
+            self.host.metrics.sessions.dec();
         }
         // Only a connection that failed can point to a poison message.
         self.outs.end(
@@ -282,7 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// When a client that takes nothing of what waits for it is given up.
     fn stalled_until(&self) -> Option<Instant> {
-        let idle = self.host.config.idle_timeout;
+        let idle = self.host.config.options.amqp.idle_timeout.get();
         self.stalled_from.map(|from| from + idle)
     }
 
@@ -376,9 +389,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Opened(open) => self.on_open(&open),
             Event::Attached(link, attach) => self.on_attach(link, attach),
             Event::Delivered(link, delivery) => {
-                self.host.metrics.received.add(1);
+                self.host.metrics.received.inc();
                 if self.stops && !delivery.settled {
-                    self.host.metrics.released.add(1);
+                    self.host.metrics.released.inc();
                     let state = DeliveryState::Released;
                     self.connection.settle(link, &delivery, state);
                 } else if let Some(brings) = self.others.get(&link).copied() {
@@ -440,11 +453,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if let Some((address, message)) = reply
             && !self.outs.reply(&address, message)
         {
-            metrics.reply_undeliverable.add(1);
+            metrics.reply_undeliverable.inc();
         }
-        metrics
-            .released
-            .add(u64::from(state == DeliveryState::Released));
+        add(&metrics.released, state == DeliveryState::Released);
         self.connection.settle(link, &delivery, state);
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weida_bridge::Principal;
 use weida_bridge::newcomers::{Newcomer, Newcomers};
 
-use crate::amqp10::config::ListenerConfig;
+use crate::amqp10::config::ListenerSettings;
 
 /// Failed logins of one address within a minute, beyond which its logins are not looked at.
 const MAX_FAILURES: u32 = 10;
@@ -39,10 +39,10 @@ struct Failures {
 }
 
 impl Gate {
-    pub(crate) fn new(config: &ListenerConfig) -> Self {
+    pub(crate) fn new(config: &ListenerSettings) -> Self {
         Self {
-            addresses: Places::new(config.max_connections_per_ip),
-            principals: Places::new(config.max_connections_per_principal),
+            addresses: Places::new(config.limits.max_connections_per_ip.get()),
+            principals: Places::new(config.options.amqp.max_connections_per_principal.get()),
             newcomers: Newcomers::new(config.max_handshakes),
             failures: Mutex::default(),
             violations: Mutex::default(),
@@ -186,12 +186,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::Count;
+
     use super::*;
 
     fn gate() -> Gate {
-        let mut config = ListenerConfig::new("amqp", "127.0.0.1:0".parse().unwrap());
-        config.max_connections_per_ip = 2;
-        config.max_connections_per_principal = 1;
+        let mut config = ListenerSettings::new("amqp");
+        config.limits.max_connections_per_ip = Count::new(2);
+        config.options.amqp.max_connections_per_principal = Count::new(1);
         Gate::new(&config)
     }
 

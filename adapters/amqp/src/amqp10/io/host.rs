@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weida_bridge::{Fabric, TurnedAway, metrics as general};
+use weida_bridge::{ComponentContext, TurnedAway, metrics as general};
 
 use super::gate::Gate;
 use crate::amqp10::codec::Role;
-use crate::amqp10::config::ListenerConfig;
+use crate::amqp10::config::ListenerSettings;
 use crate::amqp10::metrics::{ListenerMetrics, Refusal, RefusedOp};
 use crate::amqp10::termini::{Attachments, Termini};
 use crate::amqp10::{Caller, Grants};
@@ -19,10 +19,9 @@ const ANONYMOUS: &str = "anonymous";
 /// What the connections of one listener share.
 #[derive(Debug)]
 pub(crate) struct Host {
-    pub(crate) config: ListenerConfig,
+    pub(crate) config: ListenerSettings,
     pub(crate) metrics: Arc<ListenerMetrics>,
-    /// Who hears of refusals.
-    pub(crate) fabric: Arc<dyn Fabric>,
+    pub(crate) cx: ComponentContext,
     pub(crate) grants: Grants,
     pub(crate) gate: Gate,
     pub(crate) inlets: Vec<Arc<Inlet>>,
@@ -38,8 +37,8 @@ pub(crate) struct Host {
 impl Host {
     pub(super) fn turn_away_banned(&self, from: SocketAddr) {
         let (op, cause) = (general::RefusedOp::Connect, Refusal::Banned);
-        self.metrics.refused(RefusedOp::Connect, cause).add(1);
-        self.fabric.turned_away(&TurnedAway {
+        self.metrics.refused(RefusedOp::Connect, cause).inc();
+        self.cx.turned_away(&TurnedAway {
             address: Some(from.to_string()),
             ..TurnedAway::new(&self.config.name, op, cause.as_str())
         });
@@ -47,15 +46,14 @@ impl Host {
 
     /// Whether a client that comes back can be told from a stranger. [weida S8-34]
     pub(crate) fn knows(&self, principal: &str) -> bool {
-        principal != ANONYMOUS || self.config.anonymous_sessions
+        principal != ANONYMOUS || self.config.options.anonymous_sessions
     }
 
     /// Whether a client may still come and read an address, as far as its name tells.
     pub(crate) fn may_read(&self, principal: &str, address: &str) -> bool {
         let caller = match principal.strip_prefix("user:") {
             Some(user) => {
-                let logins = self.config.logins.as_ref();
-                if !logins.is_some_and(|it| it.may_know(user)) {
+                if !self.cx.logins.contains(user) {
                     return false;
                 }
                 Caller::user(user)

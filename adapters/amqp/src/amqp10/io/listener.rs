@@ -10,149 +10,103 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, error, info_span, warn};
+use tracing::{Instrument, debug, error, info, info_span, warn};
 use weida_bridge::newcomers::Newcomer;
+use weida_net::ServerTls;
 
 use super::driver::Driver;
 use super::gate::pace;
 use super::host::Host;
 use super::socket::{Socket, without_delays};
 use crate::amqp10::Caller;
-use crate::amqp10::Certificates;
 use crate::amqp10::metrics::{Closed, Refusal, RefusedOp};
-use crate::error::{BindError, RunError};
+use crate::error::RunError;
 
 /// Pause after the system had no file descriptor or memory for a connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// One bound address that does not accept yet.
-pub(crate) struct Listener {
+/// Accepts clients until `stop`, and gives their connections `drain` to end. Returns how many had
+/// to be aborted.
+pub(crate) async fn accept(
     host: Arc<Host>,
-    tls: Option<Certificates>,
-    socket: TcpListener,
-    at: SocketAddr,
-}
-
-impl Listener {
-    /// `given`: a socket that listens already.
-    pub(crate) async fn bind(
-        host: Arc<Host>,
-        tls: Option<Certificates>,
-        given: Option<std::net::TcpListener>,
-    ) -> Result<Self, BindError> {
-        let bound = match given {
-            Some(socket) => socket
-                .set_nonblocking(true)
-                .and_then(|()| TcpListener::from_std(socket)),
-            None => TcpListener::bind(host.config.bind).await,
+    tls: Option<ServerTls>,
+    socket: std::net::TcpListener,
+    stop: &CancellationToken,
+    drain: Duration,
+) -> Result<usize, RunError> {
+    socket.set_nonblocking(true).map_err(RunError::Accept)?;
+    let at = socket.local_addr().map_err(RunError::Accept)?;
+    let socket = TcpListener::from_std(socket).map_err(RunError::Accept)?;
+    info!(listener = %host.config.name, addr = %at, "listening");
+    let mut connections = JoinSet::new();
+    let mut due = Instant::now();
+    let verdict = loop {
+        let accepted = tokio::select! {
+            biased;
+            () = stop.cancelled() => break Ok(()),
+            Some(joined) = connections.join_next() => {
+                report(&joined);
+                continue;
+            }
+            accepted = socket.accept(), if connections.len() < host.config.max_sessions() => accepted,
         };
-        let bound = bound.and_then(|socket| Ok((socket.local_addr()?, socket)));
-        let (at, socket) = bound.map_err(|source| BindError {
-            listener: host.config.name.clone(),
-            at: host.config.bind,
-            source,
-        })?;
-        Ok(Self {
-            host,
-            tls,
-            socket,
-            at,
-        })
-    }
-
-    /// Where it is bound; a port that the system chose is known here.
-    pub(crate) const fn at(&self) -> SocketAddr {
-        self.at
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        &self.host.config.name
-    }
-
-    /// Accepts until `stop`, then lets the connections end until `drain` has passed, then cuts. Returns how many were cut.
-    pub(crate) async fn run(
-        self,
-        stop: CancellationToken,
-        drain: Duration,
-    ) -> Result<usize, RunError> {
-        let Self {
-            host,
-            tls,
-            socket,
-            at,
-        } = self;
-        let mut connections = JoinSet::new();
-        let mut due = Instant::now();
-        let verdict = loop {
-            let accepted = tokio::select! {
-                biased;
-                () = stop.cancelled() => break Ok(()),
-                Some(joined) = connections.join_next() => {
-                    report(&joined);
+        match accepted {
+            Ok((socket, from)) => {
+                host.metrics.accepted.inc();
+                let now = Instant::now();
+                if host.gate.is_banned(from.ip(), now) {
+                    host.turn_away_banned(from);
                     continue;
                 }
-                accepted = socket.accept(), if connections.len() < host.config.max_sessions => accepted,
-            };
-            match accepted {
-                Ok((socket, from)) => {
-                    host.metrics.accepted.add(1);
-                    let now = Instant::now();
-                    if host.gate.is_banned(from.ip(), now) {
-                        host.turn_away_banned(from);
-                        continue;
+                let Some(place) = host.gate.address(from.ip()) else {
+                    let refused = host.metrics.refused(RefusedOp::Connect, Refusal::Limit);
+                    refused.inc();
+                    continue;
+                };
+                let driven = drive(
+                    Arc::clone(&host),
+                    tls.as_ref().map(ServerTls::acceptor),
+                    socket,
+                    from,
+                    (stop.child_token(), drain),
+                );
+                let span = info_span!("connection", listener = %host.config.name, addr = %from);
+                connections.spawn(
+                    async move {
+                        driven.await;
+                        drop(place);
                     }
-                    let Some(place) = host.gate.address(from.ip()) else {
-                        let refused = host.metrics.refused(RefusedOp::Connect, Refusal::Limit);
-                        refused.add(1);
-                        continue;
-                    };
-                    let driven = drive(
-                        Arc::clone(&host),
-                        tls.as_ref().map(Certificates::acceptor),
-                        socket,
-                        from,
-                        (stop.child_token(), drain),
-                    );
-                    let span = info_span!("connection", listener = %host.config.name, addr = %from);
-                    connections.spawn(
-                        async move {
-                            driven.await;
-                            drop(place);
-                        }
-                        .instrument(span),
-                    );
-                    if let Some(pause) = pace(&mut due, host.config.new_connections_per_second, now)
-                    {
-                        stop.run_until_cancelled(sleep(pause)).await;
-                    }
-                }
-                Err(error) if is_temporary(&error) => {
-                    debug!(%at, %error, "accept failed, retrying");
-                    sleep(ACCEPT_RETRY).await;
-                }
-                Err(source) => {
-                    break Err(RunError::Accept {
-                        listener: host.config.name.clone(),
-                        source,
-                    });
+                    .instrument(span),
+                );
+                if let Some(pause) = pace(
+                    &mut due,
+                    host.config.limits.new_connections_per_second.as_u32(),
+                    now,
+                ) {
+                    stop.run_until_cancelled(sleep(pause)).await;
                 }
             }
-        };
-        drop(socket);
-        stop.cancel();
-        // A little more than the connections give themselves, so that they say goodbye.
-        let deadline = Instant::now() + drain + Duration::from_secs(1);
-        let ended = async { while connections.join_next().await.is_some() {} };
-        let cut = match timeout_at(deadline, ended).await {
-            Ok(()) => 0,
-            Err(_) => {
-                warn!(listener = %host.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
-                connections.len()
+            Err(error) if is_temporary(&error) => {
+                debug!(%at, %error, "accept failed, retrying");
+                sleep(ACCEPT_RETRY).await;
             }
-        };
-        connections.shutdown().await;
-        verdict.map(|()| cut)
-    }
+            Err(error) => break Err(RunError::Accept(error)),
+        }
+    };
+    drop(socket);
+    stop.cancel();
+    // A little more than the connections give themselves, so that they say goodbye.
+    let deadline = Instant::now() + drain + Duration::from_secs(1);
+    let ended = async { while connections.join_next().await.is_some() {} };
+    let cut = match timeout_at(deadline, ended).await {
+        Ok(()) => 0,
+        Err(_) => {
+            warn!(listener = %host.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
+            connections.len()
+        }
+    };
+    connections.shutdown().await;
+    verdict.map(|()| cut)
 }
 
 /// One connection from its first byte to the last.
@@ -167,7 +121,7 @@ async fn drive(
     let Some(Some(mut newcomer)) = entered else {
         return;
     };
-    let until = Instant::now() + host.config.handshake_timeout;
+    let until = Instant::now() + host.config.handshake_timeout();
     let socket = without_delays(socket);
     let metrics = Arc::clone(&host.metrics);
     let closed = match tls {
@@ -187,7 +141,7 @@ async fn drive(
             None => Closed::Handshake,
         },
     };
-    metrics.closed(closed).add(1);
+    metrics.closed(closed).inc();
 }
 
 /// TLS, as long as nobody else needs the place.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use weida_bridge::config::AuthMethod;
 use zeroize::Zeroizing;
 
 use super::host::Host;
 use crate::amqp10::Caller;
-use crate::amqp10::config::AuthMethod;
 
 const EXTERNAL: &str = "EXTERNAL";
 const PLAIN: &str = "PLAIN";
@@ -19,6 +19,7 @@ pub(super) fn mechanisms(auth: &[AuthMethod], certified: bool) -> Vec<Box<str>> 
         AuthMethod::ClientCert => certified.then_some(EXTERNAL),
         AuthMethod::Password => Some(PLAIN),
         AuthMethod::Anonymous => Some(ANONYMOUS),
+        AuthMethod::Scram | AuthMethod::UnixPeer => None,
     });
     names.map(Box::from).collect()
 }
@@ -35,7 +36,7 @@ pub(super) async fn check(
         ANONYMOUS => Some(Caller::anonymous()),
         PLAIN => {
             let (name, password) = credentials(&response)?;
-            let proved = host.config.logins.as_ref()?.verify(name, &password).await;
+            let proved = host.cx.logins.verify(name, &password).await;
             proved.then(|| Caller::user(name))
         }
         _ => None,

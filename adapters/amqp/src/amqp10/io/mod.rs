@@ -29,6 +29,5 @@ mod socket;
 
 pub(crate) use gate::Gate;
 pub(crate) use host::Host;
-#[cfg(feature = "amqp10")]
 pub(crate) use input::Input;
-pub(crate) use listener::Listener;
+pub(crate) use listener::accept;

@@ -20,6 +20,9 @@ use crate::amqp10::metrics::{Refusal, RefusedOp};
 use crate::amqp10::state::LinkId;
 use crate::amqp10::termini::{Asked, Attachment, Found, Lease, LinkKey, Termini, Unkept};
 
+/// The most durable links of one principal, unless the listener has more addresses.
+const MAX_DURABLE_LINKS: usize = 64;
+
 /// Links of one client that are being opened.
 const MAX_OPENING: usize = 64;
 /// Longest that one of them takes.
@@ -282,7 +285,7 @@ impl Asks {
             address: &keep.address,
             life_secs: keep.life_secs,
             goes_on: keep.goes_on,
-            most: host.config.max_termini_per_principal,
+            most: MAX_DURABLE_LINKS.max(host.outlets.len()),
         };
         let kept = Some(termini.open(asked).await.map_err(no)?);
         Ok(Opened { kept, attachment })

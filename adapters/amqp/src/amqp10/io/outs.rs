@@ -280,7 +280,7 @@ impl Outs {
                 let bytes = out.waiting.iter().map(Bytes::len);
                 self.budget.free(bytes.sum());
                 let lost = out.waiting.len() as u64;
-                host.metrics.reply_undeliverable.add(lost);
+                host.metrics.reply_undeliverable.inc_by(lost);
             }
         }
     }
@@ -373,7 +373,7 @@ impl Outs {
             }
             Next::Reply(link, message) => {
                 if connection.send(link, message, true).is_none() {
-                    host.metrics.reply_undeliverable.add(1);
+                    host.metrics.reply_undeliverable.inc();
                 }
                 link
             }
@@ -384,7 +384,7 @@ impl Outs {
                     Some(_) => &host.metrics.sent,
                     None => &host.metrics.copies_dropped,
                 };
-                counter.add(1);
+                counter.inc();
                 link
             }
             Next::Kept(link) => {
@@ -427,7 +427,7 @@ impl Outs {
         if let Some(body) = owed.envelope.body.clone() {
             return self.begin_stream(link, (outlet, owed, &body), connection, host);
         }
-        let requests = (&host.questions, host.config.max_message_bytes);
+        let requests = (&host.questions, host.config.max_message_bytes());
         let encoded = match outlet.asks() {
             true => outlet.encode_request(&mut owed, requests, now),
             false => Outflow::encode(&owed, now),
@@ -441,7 +441,7 @@ impl Outs {
         let Some(id) = connection.send(link, message, outlet.on_sent()) else {
             return outlet.settled(owed, &Said::Unsent, self.client, &host.metrics);
         };
-        host.metrics.sent.add(1);
+        host.metrics.sent.inc();
         if outlet.on_sent() {
             return outlet.finish(owed, SENT);
         }

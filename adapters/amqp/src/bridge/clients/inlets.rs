@@ -15,13 +15,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_bridge::body::Streaming;
-use weida_bridge::{Ack, AckAction, AckTag, Envelope, Fabric, FabricError};
+use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, Envelope, FabricError};
 use weida_bridge::{SessionRef, SourceHandle};
 
 use self::pipes::Pipes;
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::DeliveryState;
-use crate::amqp10::config::IngressRoute;
+use crate::amqp10::config::{Body, IngressRoute};
 use crate::amqp10::state::{Connection, Delivery, LinkId};
 use crate::bridge::intake::{Intake, Origin};
 use crate::bridge::message::{ReplyTo, disposition};
@@ -39,8 +39,8 @@ pub(crate) struct Inlet {
 }
 
 impl Inlet {
-    pub(crate) fn new(config: IngressRoute, fabric: &dyn Fabric) -> Result<Self, FabricError> {
-        let source = fabric.source(&config.route.id)?;
+    pub(crate) fn new(config: IngressRoute, cx: &ComponentContext) -> Result<Self, FabricError> {
+        let source = cx.source(&config.route.id)?;
         Ok(Self { config, source })
     }
 
@@ -170,9 +170,9 @@ impl Inlets {
         let (config, metrics) = (&lane.inlet.config, &self.sender.metrics);
         let intake = Intake {
             route: &config.route,
-            address: &config.address,
+            address: &config.table.address,
             default_topic: &config.default_topic,
-            text_body: config.text_body,
+            text_body: config.table.body == Body::Text,
             drop_meta: &config.drop_meta,
             session: &self.sender.shown,
             origin: Origin::Client,

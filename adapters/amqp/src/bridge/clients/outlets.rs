@@ -22,8 +22,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
 use weida_bridge::body::{Body, Length};
 use weida_bridge::{
-    AckOn, Completer, ConnectionState, Delivery, DropCause, Fabric, FabricError, Outcome, Refusal,
-    ReservedNames, SinkHandle,
+    AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, FabricError, Outcome,
+    Refusal, ReservedNames, SinkHandle,
 };
 
 use super::copies::{Budget, Copier, Copies, copies};
@@ -149,9 +149,9 @@ impl std::fmt::Debug for Outflow {
 }
 
 impl Outflow {
-    pub(crate) fn new(mut config: EgressRoute, fabric: &dyn Fabric) -> Result<Self, FabricError> {
+    pub(crate) fn new(mut config: EgressRoute, cx: &ComponentContext) -> Result<Self, FabricError> {
         allow_long_subjects(&mut config.route);
-        let sink = fabric.sink(&config.route.id)?;
+        let sink = cx.sink(&config.route.id)?;
         let outflow = Self {
             config,
             completer: sink.completer(),
@@ -369,7 +369,7 @@ impl Outflow {
         if is_consumed || (is_once && !is_untouched) {
             return self.fail(owed, Outcome::Indeterminate, what);
         }
-        metrics.returned.add(1);
+        metrics.returned.inc();
         owed.failed += u32::from(!is_untouched);
         if is_declined {
             owed.declined_by.push(client);

@@ -99,7 +99,6 @@ impl Questions {
     }
 
     /// Returns whether no requester is still waiting.
-    #[cfg(feature = "amqp10")]
     pub(crate) fn is_empty(&self) -> bool {
         let waiting = self.lock();
         let mut requests = waiting.requests.values();
@@ -107,7 +106,6 @@ impl Questions {
     }
 
     /// Completes all requests as indeterminate, because the reply address is gone.
-    #[cfg(feature = "amqp10")]
     pub(crate) fn abandon(&self) {
         for (_, request) in self.lock().requests.drain() {
             request

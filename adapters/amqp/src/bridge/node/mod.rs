@@ -20,10 +20,10 @@ use weida_bridge::{ConnectionState, RouteId};
 
 use crate::amqp10::client::Fault;
 use crate::amqp10::codec::Condition;
-use crate::amqp091::BrokerMetrics;
+use crate::metrics::BrokerMetrics;
 
 pub(crate) use reader::NodeReader;
-pub(crate) use writer::NodeWriter;
+pub(crate) use writer::{NodeWriter, rabbitmq_queue_address};
 
 /// How a route stopped using a connection without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::{ConnectionState, DeliveryClass, Fabric, FabricError, SessionRef, SourceHandle};
+use weida_bridge::{
+    ComponentContext, ConnectionState, DeliveryClass, FabricError, SessionRef, SourceHandle,
+};
 
 use super::reading::Reading;
 use super::reserved::is_management;
@@ -15,10 +17,11 @@ use crate::amqp10::client::{Fault, NodeSource, Wire};
 use crate::amqp10::codec::{
     Attach, Condition, ReceiverSettleMode, Role, SenderSettleMode, Source, Target, Value,
 };
+use crate::amqp10::config::{Body, SettleMode};
 use crate::amqp10::state::LinkId;
-use crate::amqp091::BrokerMetrics;
 use crate::bridge::intake::{Intake, Origin};
 use crate::bridge::stream::StreamPosition;
+use crate::metrics::BrokerMetrics;
 
 /// The outcomes that the reader sends.
 const OUTCOMES: [&str; 4] = [
@@ -47,13 +50,13 @@ impl NodeReader {
     pub(crate) fn new(
         config: NodeSource,
         container_id: &str,
-        fabric: &dyn Fabric,
+        cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         session: &Arc<SessionRef>,
     ) -> Result<Self, FabricError> {
         let id = &config.route.id;
         Ok(Self {
-            source: fabric.source(id)?,
+            source: cx.source(id)?,
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: format!("{container_id}.{id}.receiver").into(),
@@ -74,9 +77,12 @@ impl NodeReader {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<Served, Fault> {
+        if let Some(queue) = &self.config.table.queue {
+            self.config.address = wire.queue_address(queue);
+        }
         let served = self.read(wire, stop, drain).await;
         if let Err(Fault::Detached(_) | Fault::Silent) = served {
-            self.metrics.consumer_cancelled.add(1);
+            self.metrics.consumer_cancelled.inc();
         }
         let link = (&self.config.route.id, &*self.config.address);
         link_ended(served, link, &self.metrics, |state| self.set_state(state))
@@ -135,9 +141,9 @@ impl NodeReader {
                 true => SenderSettleMode::Mixed,
                 false => SenderSettleMode::Unsettled,
             },
-            rcv_settle_mode: match config.settles_second {
-                true => ReceiverSettleMode::Second,
-                false => ReceiverSettleMode::First,
+            rcv_settle_mode: match config.table.settle {
+                SettleMode::Second => ReceiverSettleMode::Second,
+                SettleMode::First => ReceiverSettleMode::First,
             },
             source: Some(Source {
                 address: Some(config.address.clone()),
@@ -148,7 +154,7 @@ impl NodeReader {
             target: Some(Target::node(Some(config.route.id.as_str()))),
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
-        let (link, _) = wire.attach(attach, config.credit.into()).await?;
+        let (link, _) = wire.attach(attach, config.table.credit.as_u32()).await?;
         wire.hold_up_to(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
         self.set_state(ConnectionState::Connected);
@@ -165,7 +171,7 @@ impl NodeReader {
             route: &self.config.route,
             address: &self.config.address,
             default_topic: &self.config.default_topic,
-            text_body: self.config.text_body,
+            text_body: self.config.table.body == Body::Text,
             drop_meta: &self.config.drop_meta,
             session: &self.session,
             origin: Origin::Broker { is_management },

@@ -27,6 +27,7 @@ use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::bridge::message::{ReplyTo, disposition, rejected};
 use crate::bridge::stream::StreamPosition;
+use crate::metrics::{add, gauge_value};
 
 /// Bytes of unsettled messages above which the session window is not extended.
 const FULL_BYTES: usize = 8 << 20;
@@ -214,7 +215,7 @@ impl<'a> Reading<'a> {
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
         self.unsettled.insert(tag, Unsettled { delivery, bytes });
-        reader.metrics.prefetch_used.add(1);
+        reader.metrics.prefetch_used.inc();
         match self.state {
             State::Recalling if is_returned => self.recalled.push(tag),
             State::Suspended if is_returned => self.settle(tag, DeliveryState::Released, wire),
@@ -242,7 +243,7 @@ impl<'a> Reading<'a> {
             return;
         }
         // Requesters that take no replies must not fill our memory with them.
-        let credit = usize::from(self.reader.config.credit);
+        let credit = self.reader.config.table.credit.get();
         while self.unsettled.len() > self.source.backlog()
             && self.requests.len() + self.replies.len() < credit + self.unsettled.len()
             && let Some(tag) = self.unsettled.keys().next().copied()
@@ -255,10 +256,7 @@ impl<'a> Reading<'a> {
         self.replies.check_time(now);
         self.replies.advance(wire);
         while let Some((tag, is_delivered)) = self.replies.ended() {
-            self.reader
-                .metrics
-                .reply_undeliverable
-                .add(u64::from(!is_delivered));
+            add(&self.reader.metrics.reply_undeliverable, !is_delivered);
             // A requester that is gone is no reason to repeat its request.
             self.settle(tag, DeliveryState::Accepted, wire);
         }
@@ -277,10 +275,8 @@ impl<'a> Reading<'a> {
             state = rejected(DropCause::TooLarge);
         }
         let metrics = &self.reader.metrics;
-        metrics.prefetch_used.sub(1);
-        metrics
-            .nacked
-            .add(u64::from(state != DeliveryState::Accepted));
+        metrics.prefetch_used.dec();
+        add(&metrics.nacked, state != DeliveryState::Accepted);
         wire.machine().settle(self.link, &delivery, state);
     }
 }
@@ -289,8 +285,11 @@ impl Drop for Reading<'_> {
     /// The broker redelivers what is still unsettled.
     fn drop(&mut self) {
         self.source.reset();
-        let unsettled = self.unsettled.len() as u64;
-        self.reader.metrics.prefetch_used.sub(unsettled);
-        self.reader.metrics.settle_stale.add(unsettled);
+        let unsettled = self.unsettled.len();
+        self.reader
+            .metrics
+            .prefetch_used
+            .dec_by(gauge_value(unsettled));
+        self.reader.metrics.settle_stale.inc_by(unsettled as u64);
     }
 }

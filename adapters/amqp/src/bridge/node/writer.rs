@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::{
-    AckOn, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Fabric, FabricError,
-    Outcome, Refusal, Reply, ReservedNames, SinkHandle,
+    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
+    FabricError, Outcome, Refusal, Reply, ReservedNames, SinkHandle,
 };
 
 use super::outcomes::{denied_topic, is_unavailable, not_accepted};
@@ -24,9 +24,9 @@ use crate::amqp10::codec::{
     Attach, DeliveryState, Expiry, Message, Role, SenderSettleMode, Source, Target, Value,
 };
 use crate::amqp10::state::{Event, LinkId};
-use crate::amqp091::BrokerMetrics;
 use crate::bridge::clients::Questions;
 use crate::bridge::message::{allow_long_subjects, describe, encoded, is_sent_once, of_envelope};
+use crate::metrics::{BrokerMetrics, add, gauge_value};
 
 /// Maximum number of messages taken from the route at once.
 const BATCH: usize = 64;
@@ -87,13 +87,13 @@ impl NodeWriter {
     pub(crate) fn new(
         mut config: NodeSink,
         container_id: &str,
-        fabric: &dyn Fabric,
+        cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, FabricError> {
         allow_long_subjects(&mut config.route);
         let id = &config.route.id;
         Ok(Self {
-            sink: fabric.sink(id)?,
+            sink: cx.sink(id)?,
             metrics: Arc::clone(metrics),
             link_name: format!("{container_id}.{id}.sender").into(),
             denied: HashMap::new(),
@@ -113,6 +113,9 @@ impl NodeWriter {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<Served, Fault> {
+        if let Some(queue) = &self.config.table.queue {
+            self.config.address = wire.queue_address(queue);
+        }
         let served = match stop.run_until_cancelled(self.attach(wire)).await {
             None => Ok(Served::Stopped),
             Some(Err(fault)) => Err(fault),
@@ -127,7 +130,7 @@ impl NodeWriter {
 
     async fn attach(&mut self, wire: &mut Wire) -> Result<Writing<'_>, Fault> {
         let (route, address) = (&self.config.route, &*self.config.address);
-        let replies = match self.config.reply {
+        let replies = match self.config.table.reply.unwrap_or(ReplyVia::Dynamic) {
             ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(wire).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
         };
@@ -305,7 +308,7 @@ impl Writing<'_> {
         match event {
             Event::Settled(link, id, state) if link == self.link => {
                 if let Some(sent) = self.in_flight.remove(&id) {
-                    self.writer.metrics.in_flight.sub(1);
+                    self.writer.metrics.status.in_flight().dec();
                     self.writer.serial = self.writer.serial.saturating_sub(1);
                     self.starved_since = None;
                     self.settled(sent, state.as_ref());
@@ -317,7 +320,7 @@ impl Writing<'_> {
                 let reply = Message::decode(&delivery.message).ok();
                 let reply = reply.zip(self.replies.as_ref());
                 if !reply.is_some_and(|(reply, requests)| requests.answered(reply)) {
-                    self.writer.metrics.reply_orphan.add(1);
+                    self.writer.metrics.reply_orphan.inc();
                 }
             }
             Event::Detached(_) => return Err(wire.detached()),
@@ -340,7 +343,7 @@ impl Writing<'_> {
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
         let mut message = of_envelope(envelope, &subject, 0, now);
-        message.header.durable |= config.durable;
+        message.header.durable |= config.table.durable;
         if config.address.contains(SUBJECT) {
             message.properties.to = Some(address_of(&config.address, &subject).into());
         }
@@ -361,10 +364,7 @@ impl Writing<'_> {
                 .sink
                 .fail(delivery.id, outcome, writer.reason(&subject, what));
         };
-        writer
-            .metrics
-            .republished
-            .add(u64::from(delivery.attempt > 0));
+        add(&writer.metrics.republished, delivery.attempt > 0);
         if presettled {
             let (copies, dropped) = (1, 0);
             return self
@@ -375,7 +375,7 @@ impl Writing<'_> {
             let request = (writer.sink.completer(), delivery.id);
             requests.open(correlation, request, config.route.max_message_bytes);
         }
-        writer.metrics.in_flight.add(1);
+        writer.metrics.status.in_flight().inc();
         let sent = InFlight {
             delivery,
             subject,
@@ -390,7 +390,7 @@ impl Writing<'_> {
         if state == Some(&DeliveryState::Accepted) {
             // A request is completed by its reply.
             if sent.correlation.is_none() {
-                let outcome = match config.stored && sent.is_durable {
+                let outcome = match config.table.stores() && sent.is_durable {
                     true => Outcome::Stored,
                     false => Outcome::Accepted,
                 };
@@ -416,7 +416,7 @@ impl Writing<'_> {
             outcome,
             Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::NoSubscriber)
         );
-        self.writer.metrics.unroutable.add(u64::from(is_unroutable));
+        add(&self.writer.metrics.unroutable, is_unroutable);
         let is_waiting = matches!(
             outcome,
             Outcome::Unavailable | Outcome::Refused(Refusal::QueueFull)
@@ -452,8 +452,9 @@ impl Writing<'_> {
         self.writer.metrics.set_blocked(false, now);
         self.writer
             .metrics
-            .in_flight
-            .sub(self.in_flight.len() as u64);
+            .status
+            .in_flight()
+            .dec_by(gauge_value(self.in_flight.len()));
         self.writer.sink.complete(self.completed.drain(..));
         let denied = fault.and_then(denied_topic);
         let is_unavailable = denied.is_none() && fault.is_some_and(is_unavailable);
@@ -491,6 +492,11 @@ impl Writing<'_> {
         }
         Ok(Served::Interrupted)
     }
+}
+
+/// Returns the address of a queue at RabbitMQ 4.
+pub(crate) fn rabbitmq_queue_address(queue: &str) -> String {
+    address_of("/queues/{subject}", queue)
 }
 
 /// Returns the address for a message with this subject, which is percent-encoded.

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::{Backoff, ConnectionState};
 
 pub(crate) use self::side_publisher::SidePublisher;
-pub(crate) use self::sink::{Sink, stores};
+pub(crate) use self::sink::Sink;
 pub(crate) use self::source::Source;
 use crate::amqp091::{Connection, Fault, LinkState};
 
@@ -80,6 +80,11 @@ impl SharedConnection {
             true => Ok(link.state.clone()),
             false => Err(Fault::Lost),
         }
+    }
+
+    /// Returns the open connection.
+    fn current(&self) -> Result<Arc<Connection>, Fault> {
+        self.link.borrow().connection.clone().ok_or(Fault::Lost)
     }
 
     /// Waits for the next backoff delay, or until `stop`.

@@ -19,13 +19,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{ConnectionState, Fabric, FabricError, SinkHandle};
+use weida_bridge::{ComponentContext, ConnectionState, FabricError, SinkHandle};
 
 use self::pacing::Pacing;
 use self::session::{End, Session};
 use super::requests::Replies;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::{BrokerMetrics, Channel, Connection, ExchangeSink, Fault, Link, LinkState};
+use crate::amqp091::{Broker, Channel, Connection, ExchangeSink, Fault, Link, LinkState};
+use crate::metrics::BrokerMetrics;
 
 /// How long a route waits for a connection of its own before it returns to the shared one.
 const OWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,31 +43,31 @@ pub(crate) struct Sink {
     has_suspect: bool,
     /// The login to put in `user-id`, if configured.
     user_id: Option<Box<str>>,
-    /// Whether a confirmed persistent message is on stable storage.
-    stores: bool,
+    /// Whether `CC` and `BCC` headers are forwarded.
+    allow_cc: bool,
     pacing: Pacing,
     /// Whether the broker closed the last channel over a publish. A new channel then proves nothing.
     was_refused: bool,
 }
 
 impl Sink {
-    /// Attaches to the route in `fabric`.
+    /// Attaches to the route in `cx`.
     pub(crate) fn new(
         config: ExchangeSink,
-        fabric: &dyn Fabric,
+        cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         link: watch::Receiver<LinkState>,
         own_link: Option<Link>,
-        user_name: &str,
+        broker: &Broker,
     ) -> Result<Self, FabricError> {
         Ok(Self {
-            handle: fabric.sink(&config.route.id)?,
+            handle: cx.sink(&config.route.id)?,
             metrics: Arc::clone(metrics),
             connection: SharedConnection::new(link),
             own_link,
             has_suspect: false,
-            user_id: config.set_user_id.then(|| user_name.into()),
-            stores: stores(&config),
+            user_id: broker.amqp.set_user_id.then(|| broker.user_name().into()),
+            allow_cc: broker.amqp.allow_cc,
             pacing: Pacing::default(),
             was_refused: false,
             config,
@@ -157,6 +158,7 @@ impl Sink {
     /// Opens a channel in confirm mode, and the reply consumer of a request route.
     async fn open(&self, connection: &Connection) -> Result<(Channel, Option<Replies>), Fault> {
         let config = &self.config;
+        config.topology.declare_missing(connection).await?;
         let channel = connection.channel().await?;
         config
             .topology
@@ -175,23 +177,24 @@ impl Sink {
         Ok((channel, replies))
     }
 
+    /// Declares the route's queue and bindings again, after a message reached no queue.
+    async fn redeclare(&self, channel: &Channel) -> Result<(), Fault> {
+        let (topology, connection) = (&self.config.topology, self.connection.current()?);
+        topology.declare_missing(&connection).await?;
+        topology
+            .prepare_exchange(channel, &self.config.exchange)
+            .await
+    }
+
     fn report_failure(&self, fault: &Fault) {
-        let action = format!("publish to exchange {:?}", self.config.exchange);
+        let action = match &self.config.queue {
+            Some(queue) => format!("publish to queue {queue:?}"),
+            None => format!("publish to exchange {:?}", self.config.exchange),
+        };
         self.handle.set_state(failure_state(&action, fault));
         let (route, error) = (&self.config.route.id, fault.to_string());
         if *fault != Fault::Lost && self.metrics.set_problem(route, Some(&error)) {
             warn!(%route, error, "cannot publish to exchange");
         }
     }
-}
-
-/// Whether a confirmation certifies stable storage: where the operator says so, and where the only queue behind the exchange
-/// is one that we declared. [amqp 5.2]
-pub(crate) fn stores(config: &ExchangeSink) -> bool {
-    let known = || {
-        let one_queue = config.exchange.is_empty() && config.route.topic.is_static();
-        let queue = config.topology.queue(config.route.topic.as_str());
-        one_queue && queue.is_some_and(|queue| queue.stores())
-    };
-    config.persistent && (config.stored || known())
 }

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
-    AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Fabric, FabricError, SessionRef,
-    SourceHandle, Topic,
+    AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, FabricError,
+    SessionRef, SourceHandle, Topic,
 };
 
 use self::session::{End, Session};
@@ -23,11 +23,12 @@ use super::properties::{Crossing, LeftOut};
 use super::side_publisher::SidePublisher;
 use super::{SharedConnection, failure_state};
 use crate::amqp091::{
-    BrokerMetrics, Channel, Connection, Consume, Fault, LinkState, NO_TEXT, Queue, QueueSource,
-    Received, StreamOffset, Value,
+    Channel, Connection, Consume, Fault, LinkState, NO_TEXT, Queue, QueueSource, Received,
+    StreamOffset, Value,
 };
 use crate::bridge::names::AMQP;
 use crate::bridge::stream::{STREAM_OFFSET, StreamPosition};
+use crate::metrics::BrokerMetrics;
 
 /// The source of one route.
 pub(crate) struct Source {
@@ -40,26 +41,29 @@ pub(crate) struct Source {
     /// The topic of the previous message, which the next one usually shares.
     last_topic: Topic,
     position: StreamPosition,
+    /// The generation of the last connection on which the queue existed.
+    found_in: u64,
 }
 
 impl Source {
-    /// Attaches to the route in `fabric`.
+    /// Attaches to the route in `cx`.
     pub(crate) fn new(
         config: QueueSource,
-        fabric: &dyn Fabric,
+        cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         link: watch::Receiver<LinkState>,
         side_publisher: Arc<SidePublisher>,
         origin: Arc<SessionRef>,
     ) -> Result<Self, FabricError> {
         Ok(Self {
-            handle: fabric.source(&config.route.id)?,
+            handle: cx.source(&config.route.id)?,
             metrics: Arc::clone(metrics),
             connection: SharedConnection::new(link),
             side_publisher,
             origin,
             last_topic: Topic::new(&AMQP, ""),
             position: StreamPosition::default(),
+            found_in: 0,
             config,
         })
     }
@@ -77,7 +81,7 @@ impl Source {
                 Ok(End::Stopped) => break,
                 Ok(End::Released) | Err(Fault::Lost) => {}
                 Ok(End::Cancelled) => {
-                    self.metrics.consumer_cancelled.add(1);
+                    self.metrics.consumer_cancelled.inc();
                     let queue = &self.config.queue;
                     let reason = format!("the broker cancelled the consumer of queue {queue:?}");
                     self.report(ConnectionState::Reconnecting(reason.into()));
@@ -93,7 +97,7 @@ impl Source {
             }
             self.metrics
                 .settle_stale
-                .add(self.handle.outstanding() as u64);
+                .inc_by(self.handle.outstanding() as u64);
             // At-most-once messages in the backlog are already acknowledged, and have no tags.
             if !self.is_at_most_once() || self.config.route.is_request {
                 self.handle.reset();
@@ -136,13 +140,20 @@ impl Source {
     }
 
     /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may choose.
-    async fn open(&self, connection: &Connection) -> Result<(Channel, Box<str>), Fault> {
+    async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), Fault> {
+        let (config, generation) = (&self.config, self.connection.generation);
+        // An operator who deletes a queue may be about to create it with other arguments. Only a
+        // queue that the route binds is declared again at once, because it would miss messages.
+        let mut declared = config.topology.declared().into_iter();
+        if self.found_in != generation || declared.any(|all| !all.bindings.is_empty()) {
+            config.topology.declare_missing(connection).await?;
+        }
         let channel = connection.channel().await?;
-        let config = &self.config;
         let queue = config
             .topology
             .prepare_queue(&channel, &config.queue)
             .await?;
+        self.found_in = generation;
         channel.prefetch(config.prefetch).await?;
         info!(route = %config.route.id, %queue, "source ready");
         Ok((channel, queue))
@@ -212,8 +223,8 @@ impl Source {
             (cause, reason.to_owned())
         })?;
         if left_out != LeftOut::default() {
-            self.metrics.reserved_meta_removed.add(left_out.reserved);
-            self.metrics.meta_left_out.add(left_out.others);
+            self.metrics.reserved_meta_removed.inc_by(left_out.reserved);
+            self.metrics.meta_left_out.inc_by(left_out.others);
         }
         let (size, limit) = (message.payload.len(), route.max_message_bytes);
         if size > limit {

@@ -446,6 +446,6 @@ impl RouteCore {
         self.request_bytes -= offer.size;
         self.counters.finish(offer.envelope.payload.len(), outcome);
         let took = now.saturating_duration_since(offer.envelope.received_at);
-        self.latency.record_many(took, 1);
+        self.latency.record(took);
     }
 }

@@ -159,7 +159,7 @@ impl RouteCore {
         }
         let entry = &mut self.entries[index];
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
-        self.attempt_time.record_many(took, 1);
+        self.attempt_time.record(took);
         entry.attempts += u32::from(!matches!(class, Class::Unavailable | Class::NoSubscriber));
         entry.may_have_arrived = class == Class::Indeterminate;
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
@@ -531,7 +531,7 @@ impl RouteCore {
         }
         if entry.row != Row::Written && self.settings.requests.is_none() {
             let took = now.saturating_duration_since(entry.envelope.received_at);
-            self.latency.record_many(took, 1);
+            self.latency.record(took);
         }
         if let Some((id, tag)) = entry.source.take() {
             let source = &mut self.sources[id];

@@ -71,7 +71,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     /// Returns whether this is a retained value that the routes have already received.
     fn is_known_retained(&mut self, publish: &Publish) -> bool {
         let memory = &mut *self.memory;
-        if !publish.retain && self.granted.version.is_v5() && memory.broker.retain_as_published {
+        if !publish.retain
+            && self.granted.version.is_v5()
+            && memory.broker.options.mqtt.retain_as_published
+        {
             return false;
         }
         let known = memory.retained.is_known(publish, self.now);
@@ -171,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     /// With `retain_sync`, forwards the deletion of retained messages that disappeared during an
     /// outage.
     pub(super) fn clear_retained(&mut self, gone: Vec<(Option<SubscriptionId>, TopicName)>) {
-        if !self.memory.broker.retain_sync {
+        if !self.memory.broker.options.mqtt.retain_sync {
             return;
         }
         for (subscription, topic) in gone {

@@ -32,7 +32,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             match due {
                 Some(Next::Release(packet_id)) => {
                     self.release(packet_id, ReasonCode::Success)?;
-                    self.memory.metrics.retransmits.add(1);
+                    self.memory.metrics.retransmitted.add(1);
                     self.on_wire();
                 }
                 Some(Next::Publish(publish)) => self.send(publish)?,
@@ -102,7 +102,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
                 let memory = &mut *self.memory;
                 memory.metrics.packets_out(PacketType::Publish).add(1);
                 if dup {
-                    memory.metrics.retransmits.add(1);
+                    memory.metrics.retransmitted.add(1);
                 } else if !self.granted.version.is_v5()
                     && memory.ends.sources.is_subscribed(&publish.topic)
                     && let Some(sent) = memory.outbox.next_item()
@@ -125,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         if self.memory.outbox.on_wire() == 0 {
             self.moved_at = self.now;
         }
-        self.memory.metrics.in_flight.add(1);
+        self.memory.metrics.status.in_flight().inc();
         self.memory.outbox.sent();
     }
 
@@ -225,7 +225,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             Settled::Finished(sent, code) => {
                 self.on_progress();
                 self.progress = true;
-                self.memory.metrics.in_flight.sub(1);
+                self.memory.metrics.status.in_flight().dec();
                 let result = match code {
                     ReasonCode::NoMatchingSubscribers => PublishResult::NoSubscriber,
                     code if code.is_error() => PublishResult::Refused,
@@ -291,7 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
 
     /// The retained `online` or `offline`. [mqtt 13: will]
     pub(super) fn say_available(&mut self, online: bool) {
-        let Some(topic) = self.memory.broker.availability.clone() else {
+        let Some(topic) = self.memory.broker.availability() else {
             return;
         };
         let word: &'static [u8] = if online { b"online" } else { b"offline" };

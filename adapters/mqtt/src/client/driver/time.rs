@@ -11,9 +11,10 @@ use weida_bridge::{ConnectionState, Reason};
 
 use super::{Driver, End};
 use crate::client::memory::Memory;
-use crate::client::metrics::Ended;
 use crate::codec::{Packet, ReasonCode};
 use crate::state::Beat;
+use weida_bridge::status::BrokerState;
+use weida_net::DisconnectKind;
 
 /// The wait before reconnecting for a message that no route took.
 const REDELIVER_AFTER: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             Beat::Ask => self.answer(&Packet::Pingreq)?,
             Beat::Dead if heard => {
                 return Err(End::new(
-                    Ended::Silent,
+                    DisconnectKind::Silent,
                     "the broker did not respond to a keep-alive ping",
                 ));
             }
@@ -50,7 +51,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         if is_due(self.redeliver_at()) {
             let why =
                 "a route did not accept a message; reconnecting so that the broker redelivers it";
-            self.close_soon(End::new(Ended::Asked, why));
+            self.close_soon(End::new(DisconnectKind::Requested, why));
         }
         self.check_backpressure();
         self.memory.ends.requests.expire(now);
@@ -90,21 +91,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         let waits = self.memory.outbox.on_wire() > 0 && !self.is_broker_slow;
         let began = [waits.then_some(self.moved_at), self.requested_at];
         let began = began.into_iter().flatten().min()?;
-        Some(began + self.memory.broker.stall_timeout)
+        Some(began + self.memory.broker.options.stall_timeout.get())
     }
 
     /// Ends the connection if waiting cannot help. A broker that responds to pings and has skipped
     /// no message is only applying backpressure, and resending would give it duplicates.
     fn on_stall(&mut self) -> Result<(), End> {
         let memory = &mut *self.memory;
-        let timeout = memory.broker.stall_timeout;
+        let timeout = memory.broker.options.stall_timeout.get();
         memory.skips_publishes |= memory.outbox.has_skipped();
         if memory.skips_publishes
             || self.granted.keep_alive_secs == 0
             || self.requested_at.is_some_and(|at| at + timeout <= self.now)
         {
             let why = "the broker sent no acknowledgement within stall_timeout";
-            return Err(End::new(Ended::Stalled, why).saying(ReasonCode::UnspecifiedError));
+            return Err(End::new(DisconnectKind::Stalled, why).saying(ReasonCode::UnspecifiedError));
         }
         self.is_broker_slow = true;
         let (broker, in_flight) = (&memory.broker.name, memory.outbox.on_wire());
@@ -136,7 +137,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             ends,
             ..
         } = &*self.memory;
-        let window = broker.receive_maximum.min(SMALLEST_WINDOW);
+        let window = broker
+            .options
+            .mqtt
+            .receive_maximum
+            .as_u16()
+            .min(SMALLEST_WINDOW);
         let is_full = inbox.len() >= window.into() || (inbox.len() > 0 && ends.sources.is_full());
         is_full.then(|| self.acked_at + BACKPRESSURE_AFTER)
     }
@@ -160,7 +166,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         }
         memory.ends.sources.set_starved(reason.as_ref());
         let status = is_blocked.then_some(BACKPRESSURE);
-        memory.metrics.set_reason(memory.link, status);
+        self.status
+            .set(BrokerState::Running, status.map(Into::into));
         memory.echo.extend(self.now);
     }
 

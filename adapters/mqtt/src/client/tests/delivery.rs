@@ -4,7 +4,6 @@ use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::{DropCause, Outcome, SinkHandle};
 
-use super::super::config::VersionChoice;
 use super::super::plan::subscription_id;
 use super::peer::id;
 use super::*;
@@ -52,7 +51,7 @@ async fn a_message_that_ends_every_connection_is_dead_lettered_and_the_rest_arri
         };
         fabric.add_route("out", settings);
         let mut broker = broker();
-        broker.version = VersionChoice::V311;
+        broker.options.mqtt.version = VersionChoice::V311;
         let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", qos)]);
         let _source = feed(&fabric, "out", &["1", "poison", "2", "3"]);
         let (mut peer, mut arrived) = (world.connected(false).await, Vec::new());
@@ -89,7 +88,7 @@ async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
         fabric.add_route("a", settings.clone());
         fabric.add_route("b", settings);
         let mut broker = broker();
-        broker.version = VersionChoice::V311;
+        broker.options.mqtt.version = VersionChoice::V311;
         let sinks = vec![sink("a", qos), sink("b", qos)];
         let mut world = World::start(broker, fabric.clone(), Vec::new(), sinks);
         let _sources = [
@@ -266,10 +265,8 @@ async fn denied_messages_are_dead_lettered_and_hold_up_no_others() {
             ..RouteSettings::default()
         };
         fabric.add_route("out", settings);
-        let broker = Broker {
-            version,
-            ..broker()
-        };
+        let mut broker = broker();
+        broker.options.mqtt.version = version;
         let mut world = World::start(broker, fabric.clone(), Vec::new(), vec![sink("out", 1)]);
         let mut peer = world.connected(false).await;
         let (_source, begun) = (feed(&fabric, "out", &payloads), Instant::now());
@@ -328,14 +325,14 @@ async fn backpressure_on_the_broker_is_reported_while_it_lasts() {
         peer.publish("s", "x", QoS::AtLeastOnce, packet_id).await;
     }
     assert!(timeout(Duration::from_secs(6), peer.next()).await.is_err());
-    let reason = world.metrics.status().reason.unwrap();
+    let reason = world.metrics.status.snapshot().reason.unwrap();
     assert!(reason.contains("stopped receiving"), "{reason}");
     assert!(world.reason_of("other").ends_with("acknowledge: slow"));
     slow.release_all();
     for packet_id in 1..=20 {
         assert_eq!(peer.next().await, puback(packet_id));
     }
-    assert_eq!(world.metrics.status().reason, None);
+    assert_eq!(world.metrics.status.snapshot().reason, None);
     assert_eq!(world.fabric.state_of("other"), CONNECTED);
     world.stop().await;
 }
@@ -463,10 +460,8 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
                 fabric.add_ingress(filter, Outcome::Receipt);
                 sources.push(source(filter, filter, 1));
             }
-            let broker = Broker {
-                version,
-                ..broker()
-            };
+            let mut broker = broker();
+            broker.options.mqtt.version = version;
             let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
             let mut peer = world.connected(true).await;
             assert!(!peer.connect.as_ref().unwrap().clean_start);
@@ -530,10 +525,7 @@ async fn the_backlog_of_a_removed_filter_is_dead_lettered_beside_an_overlapping_
 #[tokio::test(start_paused = true)]
 async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-    let mut stored = Stored::load(Arc::clone(&store) as Arc<dyn Store>)
-        .await
-        .unwrap()
-        .take_brokers();
+    let mut stored = stored(&store).await;
     let (rows, _) = stored.session("b", "gw");
     rows.lives("b", "gw");
     // As version 0.2 wrote it.
@@ -552,10 +544,8 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
         let fabric = MemoryFabric::new();
         fabric.add_ingress("in", Outcome::Receipt);
         let _out = fabric.add_egress("out", 8);
-        let broker = Broker {
-            no_local,
-            ..broker()
-        };
+        let mut broker = broker();
+        broker.options.mqtt.no_local = no_local;
         let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
         let mut world = World::start_on(&store, broker, fabric, sources, sinks).await;
         let mut peer = world.connected(true).await;
@@ -586,16 +576,15 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_default_client_id_yields_to_the_stored_session() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-    for (configured, is_default, used) in [
-        ("old-default", false, "old-default"),
-        ("new-default", true, "old-default"),
-        ("explicit", false, "explicit"),
+    for (configured, used) in [
+        (Some("old-default"), "old-default"),
+        (None, "old-default"),
+        (Some("explicit"), "explicit"),
     ] {
         let fabric = MemoryFabric::new();
         fabric.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
-        broker.client_id = ClientId::parse(configured).unwrap();
-        broker.client_id_is_default = is_default;
+        broker.options.mqtt.client_id = configured.map(Into::into);
         let sources = vec![source("in", "a", 1)];
         let mut world = World::start_on(&store, broker, fabric, sources, Vec::new()).await;
         let mut peer = world.connected(true).await;
@@ -612,7 +601,7 @@ async fn a_two_way_bridge_ignores_the_retained_set_of_a_resumed_3_1_1_session() 
         let fabric = MemoryFabric::new();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
-        broker.version = VersionChoice::V311;
+        broker.options.mqtt.version = VersionChoice::V311;
         let sources = vec![BrokerSource {
             is_two_way: true,
             ..source("in", "#", 1)

@@ -2,7 +2,6 @@
 
 use weida_bridge::Outcome;
 
-use super::super::config::VersionChoice;
 use super::*;
 use crate::codec::{Packet, QoS, UserProperties, Utf8Bytes};
 
@@ -51,7 +50,7 @@ async fn mqtt_13_11_an_unmarked_echo_gets_its_marks_back_once() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let out = fabric.add_egress("out", 8);
     let mut broker = broker();
-    broker.version = VersionChoice::V311;
+    broker.options.mqtt.version = VersionChoice::V311;
     let mut world = World::start(
         broker,
         fabric,
@@ -78,7 +77,7 @@ async fn mqtt_13_12_a_retained_set_is_compared_after_an_outage() {
     let fabric = MemoryFabric::new();
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     let mut broker = broker();
-    broker.retain_sync = true;
+    broker.options.mqtt.retain_sync = true;
     let mut world = World::start(broker, fabric, vec![source("in", "#", 1)], Vec::new());
     let sets: [&[(&str, &str)]; 2] = [
         &[("a", "1"), ("b", "1"), ("c", "1")],

@@ -2,7 +2,6 @@
 
 use weida_bridge::Outcome;
 
-use super::super::metrics::{BrokerState, Ended};
 use super::*;
 use crate::codec::{Ack, Disconnect, Packet, QoS, ReasonCode};
 
@@ -47,7 +46,7 @@ async fn mqtt_13_7_what_was_unfinished_goes_again_once_in_order() {
         .await;
     peer.settle().await;
     assert_eq!(fabric.counters("out").delivered, 4);
-    assert_eq!(world.metrics.retransmits.get(), 3);
+    assert_eq!(world.metrics.retransmitted.get(), 3);
     world.stop().await;
 }
 
@@ -151,14 +150,14 @@ async fn mqtt_18_40_each_qos_2_message_finishes_through_outages() {
     assert_eq!(fabric.counters("out").delivered, 40);
     assert_eq!(cuts, 4);
     assert!(publishes <= 48, "{publishes} for 40 messages");
-    assert_eq!(world.metrics.in_flight.get(), 0);
+    assert_eq!(world.metrics.status.snapshot().in_flight, 0);
     world.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn mqtt_13_14_a_silent_broker_is_dialled_again() {
     let mut broker = broker();
-    broker.keep_alive = Duration::from_secs(20);
+    broker.options.mqtt.keep_alive = Time::new(20000);
     let mut world = World::start(broker, MemoryFabric::new(), Vec::new(), Vec::new());
     let mut peer = world.connected(false).await;
     peer.settle().await;
@@ -167,7 +166,7 @@ async fn mqtt_13_14_a_silent_broker_is_dialled_again() {
     let (_, second) = world.dialled().await;
     assert_eq!(begun.elapsed().as_millis() / 100, 301);
     drop(second);
-    assert_eq!(world.metrics.ended(Ended::Silent).get(), 1);
+    assert_eq!(world.disconnects(DisconnectKind::Silent), 1);
     drop(peer);
     world.stop().await;
 }
@@ -190,7 +189,7 @@ async fn mqtt_13_15_a_skipped_message_is_a_stall_after_20_s() {
     assert_eq!(skipped.await, Outcome::Indeterminate);
     drop(peer);
     world.connected(true).await;
-    assert_eq!(world.metrics.ended(Ended::Stalled).get(), 1);
+    assert_eq!(world.disconnects(DisconnectKind::Stalled), 1);
     world.stop().await;
 }
 
@@ -228,7 +227,7 @@ async fn mqtt_13_15_a_subscribe_without_an_answer_is_a_stall() {
     assert_eq!(begun.elapsed().as_secs(), 20);
     drop(peer);
     let _next = world.dialled().await;
-    assert_eq!(world.metrics.ended(Ended::Stalled).get(), 1);
+    assert_eq!(world.disconnects(DisconnectKind::Stalled), 1);
     world.stop().await;
 }
 
@@ -263,14 +262,14 @@ async fn mqtt_13_18_a_second_process_with_our_name_is_left_alone() {
     }
     let begun = Instant::now();
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let status = world.metrics.status();
+    let status = world.metrics.status.snapshot();
     assert_eq!(status.state, BrokerState::Broken);
     assert_eq!(
-        status.reason,
+        status.reason.as_deref(),
         Some("another client connected with the same client ID; set a unique mqtt.client_id")
     );
-    let details = "(mqtt://broker:1883: SessionTakenOver (0x8e))";
-    let reason = format!("{} {details}", status.reason.unwrap());
+    let details = "SessionTakenOver (0x8e) (mqtt://broker:1883)";
+    let reason = format!("{}: {details}", status.reason.unwrap());
     let failed = ConnectionState::Failed(reason.into());
     assert_eq!(world.fabric.state_of("in"), Some(failed));
     world.dialled().await;

@@ -1,35 +1,10 @@
-//! A broker goes on under another configuration. [gateway 7.4]
+//! Reloads of a running client.
 
 use weida_bridge::Outcome;
 
-use super::super::renewal::Unchanged;
 use super::peer::id;
 use super::*;
 use crate::codec::{Ack, Packet, QoS, ReasonCode};
-use crate::config::Refused;
-
-/// These routes are as they were, and so is the broker.
-struct Same(&'static [&'static str]);
-
-impl Unchanged for Same {
-    fn broker(&self, _: &str) -> bool {
-        true
-    }
-
-    fn route(&self, id: &RouteId) -> bool {
-        self.0.contains(&id.as_str())
-    }
-}
-
-fn next(sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>) -> ConnectorConfig {
-    ConnectorConfig {
-        brokers: vec![broker()],
-        sources,
-        sinks,
-        gateway_id: [9; 8],
-        drain_timeout: Duration::from_secs(5),
-    }
-}
 
 /// The session at the broker stays: filters that nobody wants are given up, new ones are asked for, and what was under way goes to the
 /// route that has the name now.
@@ -53,12 +28,11 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     let second = fabric.add_ingress("one", Outcome::Receipt);
     let third = fabric.add_ingress("two", Outcome::Receipt);
     let more = fabric.add_egress("more", 8);
-    let config = next(
+    world.reload(
         vec![source("two", "b/#", 1), source("one", "a/#", 1)],
         vec![sink("down", 1), sink("more", 1)],
+        &["down"],
     );
-    let renewal = world.renewer.prepare(&config, &fabric, &Same(&["down"]));
-    renewal.unwrap().commit();
     // The connection waits for what is in flight, so that nothing is sent twice.
     peer.settle().await;
     peer.acknowledge(&open).await;
@@ -91,36 +65,17 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     world.stop().await;
 }
 
-/// What belongs to our session at the broker is said once, and a reload that says nothing new disturbs nobody.
 #[tokio::test(start_paused = true)]
-async fn gateway_7_4_a_brokers_session_is_said_once() {
+async fn changing_the_client_id_needs_a_restart() {
     let fabric = MemoryFabric::new();
-    fabric.add_ingress("one", Outcome::Receipt);
-    let sources = || vec![source("one", "a/#", 1)];
-    let mut world = World::start(broker(), fabric.clone(), sources(), Vec::new());
+    let mut world = World::start(broker(), fabric.clone(), Vec::new(), Vec::new());
     let mut peer = world.connected(false).await;
-    peer.settle().await;
-    let prepare = |config: &ConnectorConfig| {
-        let renewal = world.renewer.prepare(config, &fabric, &Same(&["one"]));
-        renewal.map_err(|error| error.refused)
-    };
-    prepare(&next(sources(), Vec::new())).unwrap().commit();
-    peer.settle().await;
-    let mut other = next(sources(), vec![]);
-    other.brokers[0].client_id = ClientId::parse("other").unwrap();
-    let Err(refused) = world
-        .renewer
-        .prepare(&other, &fabric, &Same(&[]))
-        .map_err(|error| error.refused)
-    else {
-        panic!("another name is another session");
-    };
-    assert!(
-        matches!(refused[..], [Refused::FixedBroker { .. }]),
-        "{refused:?}"
-    );
-    let none = ConnectorConfig::default();
-    assert!(prepare(&none).is_err());
+    let mut next = config(broker(), Vec::new(), Vec::new());
+    next.broker.options.mqtt.client_id = Some("other".into());
+    let prepared = world.client.prepare(&next, &fabric.context(), Vec::new());
+    let error = prepared.err().unwrap();
+    assert!(error.needs_restart);
+    assert_eq!(error.key.as_deref(), Some("broker.b.mqtt.client_id"));
     peer.settle().await;
     world.stop().await;
 }
@@ -135,14 +90,37 @@ async fn the_first_route_of_a_broker_starts_a_stored_session() {
     assert!(peer.connect.as_ref().unwrap().clean_start);
 
     fabric.add_ingress("in", Outcome::Receipt);
-    let config = next(vec![source("in", "a/#", 1)], Vec::new());
-    let renewal = world.renewer.prepare(&config, &fabric, &Same(&[]));
-    renewal.unwrap().commit();
+    world.reload(vec![source("in", "a/#", 1)], Vec::new(), &[]);
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
     let mut peer = world.connected(false).await;
     peer.hear_subscribe().await;
     assert!(!peer.connect.unwrap().clean_start);
     world.kill().await;
-    let stored = Stored::load(store).await.unwrap().take_brokers();
-    assert!(stored.has_filter("b", "gw", &config.sources[0].filter));
+    assert!(
+        stored(&store)
+            .await
+            .has_filter("gw", &TopicFilter::parse("a/#").unwrap())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_is_added_again_reads_what_its_predecessor_stored() {
+    let (store, fabric) = (
+        Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
+        MemoryFabric::new(),
+    );
+    let (cx, name) = (context(&fabric, Some(&store)), "b".into());
+    let (mut first, lease) = lease_broker(&cx, &name).await.unwrap().unwrap();
+    first.session("b", "gw").0.lives("b", "gw");
+    let error = lease_broker(&cx, &name).await.unwrap_err();
+    assert!(error.message.contains("still shutting down"), "{error}");
+
+    let stop = CancellationToken::new();
+    stop.cancel();
+    lease
+        .write(&first.writer, Bodies::default(), stop)
+        .await
+        .unwrap();
+    let (second, _) = lease_broker(&cx, &name).await.unwrap().unwrap();
+    assert!(second.client_ids().eq(["gw"]));
 }

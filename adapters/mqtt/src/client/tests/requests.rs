@@ -2,7 +2,6 @@
 
 use weida_bridge::{DropCause, Outcome, Refusal, Reply};
 
-use super::super::config::VersionChoice;
 use super::peer::id;
 use super::*;
 use crate::codec::{Packet, Publish, QoS, ReasonCode, TopicName};
@@ -17,11 +16,11 @@ fn request_route(id: &str) -> Route {
 
 fn asks(id: &str) -> BrokerSource {
     let filter = TopicFilter::parse("ask/#").unwrap();
-    BrokerSource::new(request_route(id), "b", filter)
+    BrokerSource::new(request_route(id), filter)
 }
 
 fn answers(id: &str) -> BrokerSink {
-    BrokerSink::new(request_route(id), "b")
+    BrokerSink::new(request_route(id))
 }
 
 fn request(response_topic: Option<&str>, packet_id: u16) -> Packet {
@@ -198,7 +197,7 @@ async fn mqtt_n9_requests_over_a_3_1_1_broker_do_not_run() {
     let probe = fabric.add_ingress("ask", Outcome::Receipt);
     let _out = fabric.add_egress("devices", 8);
     let mut broker = broker();
-    broker.version = VersionChoice::V311;
+    broker.options.mqtt.version = VersionChoice::V311;
     let (sources, sinks) = (vec![asks("ask")], vec![answers("devices")]);
     let mut world = World::start(broker, fabric, sources, sinks);
     let mut peer = world.connected(false).await;

@@ -2,7 +2,6 @@
 
 use weida_bridge::{DropCause, Outcome, Refusal};
 
-use super::super::config::VersionChoice;
 use super::peer::id;
 use super::*;
 use crate::codec::{Ack, Packet, QoS, ReasonCode};
@@ -98,7 +97,7 @@ async fn mqtt_13_5_a_message_above_our_limit_wedges_nobody() {
         fabric.keep_letters();
         let probe = fabric.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
-        broker.version = version;
+        broker.options.mqtt.version = version;
         let mut world = World::start(broker, fabric, vec![source("in", "#", 2)], Vec::new());
         let mut peer = world.connected(false).await;
         let announced = &peer.connect.as_ref().unwrap().properties;
@@ -119,7 +118,7 @@ async fn mqtt_13_5_a_message_above_our_limit_wedges_nobody() {
             (letter.payload.len(), cause),
             (kept_bytes, DropCause::TooLarge)
         );
-        assert_eq!(world.metrics.connects.get(), 1);
+        assert_eq!(world.metrics.status.snapshot().connects, 1);
         world.stop().await;
     }
 }
@@ -300,7 +299,7 @@ async fn mqtt_13_5_properties_that_a_broker_should_refuse_wedge_nobody() {
         assert_eq!(envelope.content_type.is_some(), at == 1);
     }
     assert_eq!(world.metrics.bad_properties.get(), 3);
-    assert_eq!(world.metrics.connects.get(), 1);
+    assert_eq!(world.metrics.status.snapshot().connects, 1);
     world.stop().await;
 }
 

@@ -2,11 +2,9 @@
 
 use weida_bridge::Outcome;
 
-use super::super::config::VersionChoice;
 use super::super::dial::Tcp;
-use super::super::metrics::{BrokerState, Ended};
 use super::*;
-use crate::codec::{Packet, QoS, ReasonCode, RetainHandling, TopicName, Utf8Bytes, Version};
+use crate::codec::{Packet, QoS, ReasonCode, RetainHandling, Utf8Bytes, Version};
 
 /// 5.0 first; 3.1.1 at once when the broker does not speak it, and for ten minutes.
 #[tokio::test(start_paused = true)]
@@ -58,7 +56,7 @@ async fn outage_behind_a_proxy_does_not_change_the_version() {
 #[tokio::test(start_paused = true)]
 async fn mqtt_13_1_a_fixed_version_is_never_changed() {
     let mut broker = broker();
-    broker.version = VersionChoice::V5;
+    broker.options.mqtt.version = VersionChoice::V5;
     let mut world = World::start(broker, MemoryFabric::new(), Vec::new(), Vec::new());
     for _ in 0..3 {
         let (_, mut peer) = world.dialled().await;
@@ -78,24 +76,11 @@ async fn mqtt_13_2_connections_share_the_routes_under_names_of_their_own() {
         sources.push(source(name, name, 1));
     }
     let mut broker = broker();
-    broker.connections = 2;
-    let config = ConnectorConfig {
-        brokers: vec![broker],
-        sources,
-        ..ConnectorConfig::default()
-    };
-    let metrics = Arc::new(BrokerMetrics::new(2, Instant::now()));
+    broker.options.mqtt.connections = Count::new(2);
+    let config = config(broker, sources, Vec::new());
+    let (_, links) = MqttClient::with_links(&config, &fabric.context(), None, || Tcp).unwrap();
     let mut seen = Vec::new();
-    for number in 0..2 {
-        let link = link(
-            &config,
-            &config.brokers[0],
-            (number, None),
-            &fabric,
-            &metrics,
-            Tcp,
-        )
-        .unwrap();
+    for link in links {
         let filters = link.memory.subscriptions.filters();
         seen.push((link.client_id.as_str().to_owned(), filters.count()));
     }
@@ -205,13 +190,13 @@ async fn mqtt_13_13_a_refused_login_is_broken_and_tried_slowly() {
     peer.refuse(ReasonCode::BadUserNameOrPassword).await;
     let begun = Instant::now();
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let status = world.metrics.status();
+    let status = world.metrics.status.snapshot();
     let refused = (
         BrokerState::Broken,
         Some("the broker rejected the login: bad user name or password"),
     );
-    assert_eq!((status.state, status.reason), refused);
-    assert_eq!(world.metrics.ended(Ended::Refused).get(), 1);
+    assert_eq!((status.state, status.reason.as_deref()), refused);
+    assert_eq!(world.disconnects(DisconnectKind::Refused), 1);
     world.dialled().await;
     assert_eq!(begun.elapsed().as_secs(), 30);
     world.stop().await;
@@ -222,7 +207,7 @@ async fn mqtt_13_13_a_refused_login_is_broken_and_tried_slowly() {
 async fn mqtt_13_13_a_redirect_is_followed_when_allowed() {
     for allowed in [true, false] {
         let mut broker = broker();
-        broker.follow_redirect = allowed;
+        broker.options.mqtt.follow_redirect = allowed;
         let mut world = World::start(broker, MemoryFabric::new(), Vec::new(), Vec::new());
         let (_, mut peer) = world.dialled().await;
         peer.accept_with(|connack| {
@@ -243,7 +228,7 @@ async fn mqtt_13_13_a_redirect_is_followed_when_allowed() {
 #[tokio::test(start_paused = true)]
 async fn mqtt_13_16_the_broker_says_whether_we_are_there() {
     let mut broker = broker();
-    broker.availability = Some(TopicName::parse("gw/state").unwrap());
+    broker.options.mqtt.availability = Some("gw/state".into());
     let mut world = World::start(broker, MemoryFabric::new(), Vec::new(), Vec::new());
     let mut peer = world.connected(false).await;
     let will = peer.connect.clone().unwrap().will.unwrap();

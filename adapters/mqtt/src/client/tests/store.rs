@@ -205,7 +205,7 @@ async fn a_new_client_id_takes_over_what_the_old_one_owed() {
         let fabric = MemoryFabric::new();
         let out = fabric.add_egress("out", 8);
         let mut broker = broker();
-        broker.client_id = ClientId::parse(name).unwrap();
+        broker.options.mqtt.client_id = Some(name.into());
         let mut world =
             World::start_on(&store, broker, fabric, Vec::new(), vec![sink("out", 1)]).await;
         let mut peer = world.connected(present).await;
@@ -286,7 +286,7 @@ async fn gateway_7_4_what_goes_on_elsewhere_is_not_kept_for_a_broker_that_left()
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert_eq!(&*rows(&store).await, "Q", "nobody else would send it");
         if leaves {
-            world.renewer.leave();
+            world.client.abandon_in_flight();
         }
         world.stop.cancel();
         assert_eq!(unfinished.await, Outcome::Indeterminate);

@@ -4,10 +4,10 @@ use std::num::NonZeroU16;
 
 use weida_bridge::Outcome;
 
-use super::super::config::QosCap;
 use super::peer::id;
 use super::*;
 use crate::codec::{Ack, Packet, QoS, ReasonCode};
+use crate::config::QosCap;
 
 /// A broker with a Receive Maximum of 10 never sees an eleventh message.
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn mqtt_13_4_a_route_above_the_maximum_qos_is_broken_or_lowered() {
         let fabric = MemoryFabric::new();
         let out = fabric.add_egress("out", 8);
         let mut broker = broker();
-        broker.qos_cap = cap;
+        broker.options.mqtt.qos_cap = cap;
         let mut world = World::start(broker, fabric, Vec::new(), vec![sink("out", 2)]);
         let (_, mut peer) = world.dialled().await;
         peer.accept_with(|connack| connack.properties.maximum_qos = Some(QoS::AtLeastOnce))
@@ -77,10 +77,8 @@ async fn mqtt_13_4_retained_messages_go_where_they_are_kept() {
     for available in [true, false] {
         let fabric = MemoryFabric::new();
         let out = fabric.add_egress("out", 8);
-        let retaining = BrokerSink {
-            retain: true,
-            ..sink("out", 1)
-        };
+        let mut retaining = sink("out", 1);
+        retaining.to.retain = true;
         let mut world = World::start(broker(), fabric, Vec::new(), vec![retaining]);
         let (_, mut peer) = world.dialled().await;
         peer.accept_with(|connack| connack.properties.retain_available = Some(available))
@@ -133,7 +131,7 @@ async fn mqtt_13_a_broker_that_sends_more_than_asked_is_read_on() {
     let probe = fabric.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let mut broker = broker();
-    broker.receive_maximum = 2;
+    broker.options.mqtt.receive_maximum = Count::new(2);
     let mut world = World::start(broker, fabric, vec![source("in", "#", 1)], Vec::new());
     let mut peer = world.connected(false).await;
     for packet_id in 1..=5 {

@@ -32,7 +32,7 @@ pub(super) struct Counted {
 
 impl Counted {
     pub(super) fn new(metrics: &Arc<ListenerMetrics>) -> Self {
-        metrics.sessions.add(1);
+        metrics.session_connected();
         Self {
             metrics: Arc::clone(metrics),
             ended: false,
@@ -41,16 +41,16 @@ impl Counted {
 
     fn ended(&mut self, closed: Closed) {
         self.ended = true;
-        self.metrics.closed(closed).add(1);
+        self.metrics.count_closed(closed);
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
         if !self.ended {
-            self.metrics.closed(Closed::Internal).add(1);
+            self.metrics.count_closed(Closed::Internal);
         }
-        self.metrics.sessions.sub(1);
+        self.metrics.session_disconnected();
     }
 }
 
@@ -98,7 +98,7 @@ async fn part<I: Intakes>(
         && end.closed == Closed::Shutdown
         && estate.expiry_secs > 0
         && session.keeper().keeps()
-        && host.config.will_on_shutdown == WillOnShutdown::Keep;
+        && host.config.options.mqtt.will_on_shutdown == WillOnShutdown::Keep;
     let will = estate.will_due_at_once();
     let Remains {
         stream,

@@ -62,12 +62,12 @@ impl<I: Intakes> Opening<'_, I> {
         let accepted = self
             .authenticate(stream, from, connect, user, place)
             .await?;
-        if label.len() > host.config.max_client_id_bytes {
+        if label.len() > host.config.options.mqtt.max_client_id_bytes.get() {
             return Err(no(ReasonCode::ClientIdentifierNotValid, Cause::NameTooLong));
         }
         let assigned = label.is_empty().then(assigned_client_id);
         let client_id: Arc<str> = assigned.as_deref().unwrap_or(label).into();
-        let tenant = host.config.tenant.as_deref();
+        let tenant = host.config.tenant();
         let access = Access::decide(&host.grants, &host.name, tenant, &accepted, &client_id)
             .map_err(|denied| match denied {
                 NoAccess::NoGrant => no(ReasonCode::NotAuthorized, Cause::NotAuthorized),
@@ -158,11 +158,17 @@ impl<I: Intakes> Opening<'_, I> {
             certificate: certificate.as_ref(),
             from,
         };
-        let checked =
-            auth::authenticate(&self.host.config.auth, login, self.host.passwords.as_ref());
+        let checked = auth::authenticate(
+            &self.host.config.common.auth,
+            login,
+            self.host.passwords.as_ref(),
+        );
         let begun = Instant::now();
         let accepted = checked.await;
-        self.host.metrics.logins.record(begun.elapsed());
+        self.host
+            .metrics
+            .logins
+            .observe(begun.elapsed().as_secs_f64());
         accepted.map_err(|denied| match denied {
             Denied::Busy => Some(No {
                 reason: ReasonCode::ServerBusy,

@@ -60,7 +60,9 @@ impl<I: Intakes> Opening<'_, I> {
         if let Caller::Net(balancer) = from
             && host
                 .config
-                .proxy_from
+                .options
+                .proxy_protocol
+                .0
                 .contains(&balancer.ip().to_canonical())
         {
             stream.acknowledge_at_once();
@@ -83,7 +85,7 @@ impl<I: Intakes> Opening<'_, I> {
                 }
             }
         };
-        if host.tls.is_some() || host.config.websocket.is_some() {
+        if host.tls.is_some() || host.config.options.mqtt.websocket.is_some() {
             stream.acknowledge_at_once();
             stream = tokio::select! {
                 biased;
@@ -113,7 +115,7 @@ impl<I: Intakes> Opening<'_, I> {
         if let Some(tls) = &host.tls {
             stream = self.tls(tls, stream).await?;
         }
-        if let Some(rules) = &host.config.websocket {
+        if let Some(rules) = &host.config.options.mqtt.websocket {
             let max = host.config.max_packet_bytes();
             match upgrade(stream, &mut self.read, rules, max).await {
                 Ok(upgraded) => stream = upgraded,

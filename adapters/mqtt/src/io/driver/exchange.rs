@@ -24,7 +24,7 @@ impl<I: Intakes> Driver<I> {
         publish: &Publish,
     ) -> Result<Begun, End> {
         let max = if self.is_v5() {
-            usize::from(self.host.config.receive_maximum)
+            self.host.config.options.mqtt.receive_maximum.get()
         } else {
             // No limit was announced: what is open is accounted like everything that the client makes us hold.
             usize::from(u16::MAX)

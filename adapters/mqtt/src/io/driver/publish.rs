@@ -16,7 +16,7 @@ use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,
     Violation,
 };
-use crate::config::{LegacyRefusal, Qos0Refusal};
+use crate::config::{Qos0Refusal, V3DenyAction};
 use crate::metrics::{Cause, Closed, Op, PublishResult};
 use crate::router::{Message, NoPlace, Publication};
 use crate::session::{Condition, Room, Token};
@@ -143,14 +143,14 @@ impl<I: Intakes> Driver<I> {
         if !access.is_closed(&publish.topic) && !granted {
             return Err(not_authorized());
         }
-        if self.host.config.validate_payload_utf8
+        if self.host.config.options.mqtt.validate_payload_utf8
             && publish.properties.message.payload_is_utf8 == Some(true)
             && std::str::from_utf8(&publish.payload).is_err()
         {
             let code = ReasonCode::PayloadFormatInvalid;
             return Err(RefusedPublish::new(code, Cause::Malformed));
         }
-        if is_skipped || publish.payload.len() > self.host.config.max_message_bytes {
+        if is_skipped || publish.payload.len() > self.host.config.max_message_bytes() {
             return Err(RefusedPublish::new(
                 ReasonCode::QuotaExceeded,
                 Cause::TooLarge,
@@ -173,7 +173,7 @@ impl<I: Intakes> Driver<I> {
         if self.attached.access().is_closed(&publish.topic) {
             return (self.intake.admit_reply(&publish), Offered::default());
         }
-        let retains = publish.retain && everybody && !self.host.config.routes_only;
+        let retains = publish.retain && everybody && !self.host.config.options.mqtt.routes_only;
         if everybody && self.has_no_room(&publish, retains) {
             let refused = RefusedPublish::new(ReasonCode::QuotaExceeded, Cause::Limit)
                 .because("the store is full");
@@ -219,7 +219,7 @@ impl<I: Intakes> Driver<I> {
         if !everybody {
             return (Verdict::Done, offered);
         }
-        if self.host.config.routes_only {
+        if self.host.config.options.mqtt.routes_only {
             return (Verdict::Nobody, offered);
         }
         let (origin, now) = (self.session.number(), self.now);
@@ -255,7 +255,7 @@ impl<I: Intakes> Driver<I> {
             && self.is_v5()
             && self.session.journal().condition() == Condition::Full
             && ((retains && !publish.payload.is_empty())
-                || (!self.host.config.routes_only
+                || (!self.host.config.options.mqtt.routes_only
                     && self.host.router.keeps(publish.topic.as_bytes())))
     }
 
@@ -264,7 +264,7 @@ impl<I: Intakes> Driver<I> {
             Verdict::Refused(refused) => {
                 self.count_refused(refused, qos);
                 let denied = refused.code == ReasonCode::NotAuthorized;
-                if denied && self.host.config.qos0_refusal == Qos0Refusal::Disconnect {
+                if denied && self.host.config.options.mqtt.qos0_refusal == Qos0Refusal::Disconnect {
                     return Err(End::told(Closed::NotAuthorized, ReasonCode::NotAuthorized));
                 }
                 return self.refuse_legacy(refused, None);
@@ -349,10 +349,10 @@ impl<I: Intakes> Driver<I> {
         if self.is_v5() {
             return Ok(());
         }
-        match (self.host.config.legacy_refusal, owed) {
+        match (self.host.config.options.v3_deny_action, owed) {
             // A QoS 0 publish promises nothing: it is dropped, as in 5.0.
             (_, None) => Ok(()),
-            (LegacyRefusal::Close, Some((packet_id, qos))) => {
+            (V3DenyAction::Close, Some((packet_id, qos))) => {
                 if qos == QoS::ExactlyOnce {
                     // Nothing was acknowledged: when it comes again it is judged again.
                     self.session.received().decide(packet_id, None);
@@ -364,7 +364,7 @@ impl<I: Intakes> Driver<I> {
                 );
                 Err(End::silent(Closed::Refused))
             }
-            (LegacyRefusal::Swallow, Some((packet_id, qos))) => {
+            (V3DenyAction::Drop, Some((packet_id, qos))) => {
                 let (token, ack) = self.acknowledgement(packet_id, qos, ReasonCode::Success);
                 self.answer_after(token, ack)
             }

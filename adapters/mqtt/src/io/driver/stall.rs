@@ -47,7 +47,17 @@ impl<I: Intakes> Driver<I> {
         let mut in_flight = self.held.in_flight.iter();
         let unread = self.is_paused() && in_flight.any(|row| row.copy.ticket.is_some());
         let since = self.progress.unacknowledged_since.filter(|_| unread)?;
-        Some(since + self.host.config.write_stall.max(STALL_TIMEOUT))
+        Some(
+            since
+                + self
+                    .host
+                    .config
+                    .options
+                    .mqtt
+                    .write_stall
+                    .get()
+                    .max(STALL_TIMEOUT),
+        )
     }
 
     fn waiting_since(&self) -> Option<Instant> {

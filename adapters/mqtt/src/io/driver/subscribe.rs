@@ -26,7 +26,7 @@ impl<I: Intakes> Driver<I> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
         let mut kept = Token::KEPT;
         for (at, subscription) in subscribe.filters.iter().enumerate() {
-            let code = if at < self.host.limits.max_filters_per_packet {
+            let code = if at < self.host.limits.max_filters_per_packet.get() {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut kept)
             } else {
                 Err((ReasonCode::QuotaExceeded, Cause::Limit))
@@ -101,7 +101,7 @@ impl<I: Intakes> Driver<I> {
         };
         let mut subscriptions = self.session.subscriptions();
         let known = subscriptions.contains(filter);
-        if !known && subscriptions.len() >= self.host.limits.max_filters_per_session {
+        if !known && subscriptions.len() >= self.host.limits.max_filters_per_session.get() {
             return Err((ReasonCode::QuotaExceeded, Cause::Limit));
         }
         let mut options = subscription.options;
@@ -117,7 +117,11 @@ impl<I: Intakes> Driver<I> {
         let new = self
             .host
             .router
-            .subscribe(filter, kept.clone(), self.host.limits.max_filters_total)
+            .subscribe(
+                filter,
+                kept.clone(),
+                self.host.limits.max_filters_total.get(),
+            )
             .map_err(|router::Full| (ReasonCode::QuotaExceeded, Cause::Limit))?;
         subscriptions.insert(filter);
         let token = self.session.keeper().subscribed(filter, &kept);
@@ -127,7 +131,7 @@ impl<I: Intakes> Driver<I> {
             RetainHandling::SendIfNew => new,
             RetainHandling::DoNotSend => false,
         };
-        if replay && self.host.config.retain && !filter.is_shared() {
+        if replay && self.host.config.options.mqtt.retain && !filter.is_shared() {
             self.held.replays.begin(filter, kept);
         }
         Ok(match granted {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::task::{Wake, Waker};
 
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::Process;
 use weida_bridge::{MemoryStore, Store};
 
 use super::*;
@@ -11,8 +12,8 @@ use crate::codec::{QoS, Version};
 use crate::router::tests::{publish, router_with, session, share_terms, subscribe};
 use crate::router::{Router, test_message};
 use crate::session::{Keeper, Pull, Reader};
-use crate::store::Stored;
 use crate::store::keys::{Lane, Table};
+use crate::store::lease_listeners;
 
 const QOS1: QoS = QoS::AtLeastOnce;
 
@@ -237,7 +238,13 @@ fn mqtt_5_5_a_member_without_room_costs_no_message() {
 async fn mqtt_12_2_a_line_that_begins_anew_takes_no_place_of_the_last_one() {
     let store = Arc::new(MemoryStore::new(100, 1 << 20));
     let shared = Arc::clone(&store) as Arc<dyn Store>;
-    let Stored { writer, bodies, .. } = Stored::load(shared).await.unwrap();
+    let mut cx = weida_bridge::MemoryFabric::new().context();
+    cx.process = Arc::new(Process {
+        store: Some(shared),
+        ..Process::default()
+    });
+    let (stored, _lease) = lease_listeners(&cx).await.unwrap().unwrap();
+    let (writer, bodies) = (stored.writer, stored.bodies);
     let journal = Arc::clone(&writer) as Arc<dyn Journal>;
     let terms = share_terms(
         ShareStrategy::default(),

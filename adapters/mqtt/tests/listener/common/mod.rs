@@ -12,16 +12,17 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::Process;
+use weida_bridge::auth::CredentialFile;
 use weida_bridge::{
-    AckOn, DeliveryClass, Envelope, Fabric, MemoryFabric, Route, RouteId, Store, Template, Topic,
-    WEIDA,
+    AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, Fabric, GatewayId,
+    MemoryFabric, Route, RouteId, Store, Template, Topic, WEIDA,
 };
 use weida_mqtt::config::{
-    AuthMethod, Config, CredentialFile, EgressRoute, Grant, GrantFilter, IngressRoute,
-    ListenerConfig, TopicFilter, Who,
+    AuthMethod, Config, EgressRoute, Grant, GrantFilter, IngressRoute, Listener, TopicFilter,
 };
 use weida_mqtt::metrics::ListenerMetrics;
-use weida_mqtt::{Drained, MQTT, MqttAdapter, Renewer, RunError, SessionControl, Stored};
+use weida_mqtt::{Drained, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, Options};
 pub(crate) use disk::Disk;
@@ -31,8 +32,7 @@ pub(crate) struct World {
     pub(crate) addr: SocketAddr,
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) control: SessionControl,
-    pub(crate) renewer: Renewer,
+    pub(crate) server: MqttServer,
     stop: CancellationToken,
     tasks: JoinSet<Result<Drained, RunError>>,
     run: Option<Arc<disk::Run>>,
@@ -40,22 +40,34 @@ pub(crate) struct World {
 
 /// A configuration with one anonymous loopback listener called `mqtt`.
 pub(crate) fn config() -> Config {
-    let mut listener = ListenerConfig::new("mqtt", "127.0.0.1:0".parse().unwrap());
-    listener.auth = vec![AuthMethod::Anonymous];
-    let mut config = Config {
-        listeners: vec![listener],
+    Config {
+        listeners: vec![listener("mqtt", "127.0.0.1:0")],
         grants: vec![allow("anonymous", &["#"], &["#"])],
-        gateway_id: [0xab; 8],
         drain_timeout: Duration::from_secs(5),
         ..Config::default()
+    }
+}
+
+pub(crate) fn listener(name: &str, bind: &str) -> Listener {
+    Listener::new(name, bind.parse().unwrap(), AuthMethod::Anonymous)
+}
+
+/// Returns the context of a new process.
+pub(crate) fn context(routes: Arc<dyn Fabric>, store: Option<Arc<dyn Store>>) -> ComponentContext {
+    let process = Process {
+        gateway_id: GatewayId([0xab; 8]),
+        store,
+        ..Process::default()
     };
-    config.limits.per_ip_exempt_loopback = true;
-    config
+    ComponentContext {
+        process: Arc::new(process),
+        ..ComponentContext::new(routes)
+    }
 }
 
 pub(crate) fn allow(who: &str, publish: &[&str], subscribe: &[&str]) -> Grant {
     Grant {
-        who: vec![Who::new(who)],
+        principals: vec![who.parse().unwrap()],
         publish: filters(publish),
         subscribe: filters(subscribe),
         ..Grant::default()
@@ -114,11 +126,13 @@ impl World {
     }
 
     pub(crate) async fn start(config: Config, fabric: MemoryFabric) -> Self {
-        Self::over(config, Arc::new(fabric)).await
+        let mut cx = context(Arc::new(fabric.clone()), None);
+        Arc::get_mut(&mut cx.process).unwrap().pressure = fabric.context().pressure();
+        Self::serve(&config, &cx, None).await
     }
 
     pub(crate) async fn over(config: Config, fabric: Arc<dyn Fabric>) -> Self {
-        Self::serve(MqttAdapter::new(config, fabric).unwrap(), None).await
+        Self::serve(&config, &context(fabric, None), None).await
     }
 
     /// Whatever is on the disk is back; what is promised is written there.
@@ -129,33 +143,45 @@ impl World {
     /// The same with routes.
     pub(crate) async fn on_with(config: Config, disk: &Disk, fabric: MemoryFabric) -> Self {
         let run = disk.run();
-        let stored = Stored::load(Arc::clone(&run) as Arc<dyn Store>)
-            .await
-            .unwrap();
-        let adapter = MqttAdapter::with_store(config, Arc::new(fabric), stored).unwrap();
-        Self::serve(adapter, Some(run)).await
+        let mut cx = context(
+            Arc::new(fabric.clone()),
+            Some(Arc::clone(&run) as Arc<dyn Store>),
+        );
+        Arc::get_mut(&mut cx.process).unwrap().pressure = fabric.context().pressure();
+        Self::serve(&config, &cx, Some(run)).await
     }
 
-    async fn serve(adapter: MqttAdapter, run: Option<Arc<disk::Run>>) -> Self {
-        let control = adapter.control();
-        let renewer = adapter.renewer();
-        let bound = adapter.bind().await.unwrap();
-        let addrs = bound.local_addrs();
-        let addrs: Vec<SocketAddr> = addrs.iter().filter_map(|bound| bound.at.ip()).collect();
-        let metrics = Arc::clone(&bound.metrics()[0].1);
+    pub(crate) async fn serve(
+        config: &Config,
+        cx: &ComponentContext,
+        run: Option<Arc<disk::Run>>,
+    ) -> Self {
+        let (server, task) = MqttServer::new(config, cx).await.unwrap();
+        let addrs: Vec<_> = server
+            .addresses()
+            .iter()
+            .filter_map(|(_, bind)| bind.ip())
+            .collect();
+        let metrics = Arc::clone(&server.metrics()[0].1);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        tasks.spawn(bound.run(stop.clone()));
+        tasks.spawn(task.run(stop.clone()));
         Self {
             addr: addrs[0],
             addrs,
             metrics,
-            control,
-            renewer,
+            server,
             stop,
             tasks,
             run,
         }
+    }
+
+    /// Disconnects the session with this client ID, and with `purge` deletes it.
+    pub(crate) fn end_session(&self, client_id: &str, purge: bool) -> bool {
+        let mut sessions = self.server.sessions().into_iter();
+        let session = sessions.find(|session| session.client_id == client_id);
+        session.is_some_and(|session| self.server.end_session(session.number, purge))
     }
 
     /// From now on nothing of what happens reaches the disk.
@@ -246,8 +272,11 @@ fn with_hashes(users: &[&str], params: argon2::Params) -> (Config, tempfile::Tem
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
     let mut config = config();
-    config.listeners[0].auth = vec![AuthMethod::Password];
-    config.credentials = vec![CredentialFile { path, tenant: None }];
+    config.listeners[0].common.auth = vec![AuthMethod::Password];
+    config.credentials = vec![CredentialFile {
+        file: path.into(),
+        tenant: None,
+    }];
     config.grants = vec![allow("user:*", &["#"], &["#"])];
     (config, dir)
 }

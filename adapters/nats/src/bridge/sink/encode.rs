@@ -3,10 +3,11 @@
 use sha2::{Digest, Sha256};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
+use super::BrokerSink;
 use crate::bridge::headers::{Destination, HeaderEncoder, MSG_ID, push};
 use crate::bridge::names::reserved_subjects;
-use crate::client::{Broker, BrokerSink, Target};
 use crate::codec::{Headers, Subject};
+use crate::config::Target;
 
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
@@ -24,16 +25,16 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(broker: &Broker, config: &BrokerSink) -> Self {
+    pub(super) fn new(inbox_prefix: &Subject, config: &BrokerSink) -> Self {
         let destination = match config.to {
             Target::Subject | Target::Ask(_) => Destination::Subject,
-            Target::Stream(_) => Destination::Stream,
+            Target::Stream { .. } => Destination::Stream,
             Target::Put { .. } | Target::Get { .. } => Destination::Bucket,
         };
         Self {
             route: config.route.clone(),
             target: config.to.clone(),
-            reserved: reserved_subjects(&config.to, &broker.inbox_prefix),
+            reserved: reserved_subjects(&config.to, inbox_prefix),
             last: None,
             headers: HeaderEncoder::new(destination, config.allow_headers.clone()),
         }
@@ -61,7 +62,7 @@ impl Encoder {
         let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
         let subject = match &self.target {
             Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name),
-            Target::Subject | Target::Ask(_) | Target::Stream(_) => {
+            Target::Subject | Target::Ask(_) | Target::Stream { .. } => {
                 Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
             }
         };
@@ -74,11 +75,11 @@ impl Encoder {
 
     fn encode_headers(&mut self, envelope: &Envelope, subject: &Subject) -> Result<(), String> {
         self.headers.encode(envelope)?;
-        let Target::Stream(target) = &self.target else {
+        let Target::Stream { stream, dedup } = &self.target else {
             return Ok(());
         };
         let headers = &mut self.headers.headers;
-        if target.dedup && headers.get(MSG_ID).is_none() {
+        if *dedup && headers.get(MSG_ID).is_none() {
             let id = message_id(&self.route, envelope, subject);
             push(
                 headers,
@@ -86,10 +87,7 @@ impl Encoder {
                 std::str::from_utf8(&id).unwrap_or_default(),
             )?;
         }
-        match &target.stream {
-            Some(stream) => push(headers, EXPECTED_STREAM, stream),
-            None => Ok(()),
-        }
+        push(headers, EXPECTED_STREAM, stream)
     }
 }
 
@@ -129,16 +127,20 @@ fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32]
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
-    use weida_bridge::{MessageId, Template};
+    use weida_bridge::{MessageId, MetaNames, Template};
 
     use super::*;
     use crate::NATS;
-    use crate::client::StreamTarget;
 
-    fn encode(target: Target, envelope: &Envelope) -> Result<(Subject, Headers), Rejection> {
-        let broker = Broker::new("n", "nats://a".parse().unwrap());
-        let route = Route::new("jobs".into(), Template::identity(&NATS));
-        let mut encoder = Encoder::new(&broker, &BrokerSink::new(route, "n", target));
+    fn encode(to: Target, envelope: &Envelope) -> Result<(Subject, Headers), Rejection> {
+        let sink = BrokerSink {
+            route: Route::new("jobs".into(), Template::identity(&NATS)),
+            to,
+            allow_headers: MetaNames::default(),
+            needs_subscriber: false,
+            max_pending: 1,
+        };
+        let mut encoder = Encoder::new(&"_INBOX".parse().unwrap(), &sink);
         let (subject, headers) = encoder.encode(envelope)?;
         Ok((subject, headers.clone()))
     }
@@ -154,7 +156,11 @@ mod tests {
             let mut envelope = envelope("out.a");
             envelope.id = MessageId::from_parts(1, number);
             envelope.meta.push("message-id", sender_id).unwrap();
-            let (_, headers) = encode(Target::Stream(StreamTarget::default()), &envelope).unwrap();
+            let to = Target::Stream {
+                stream: "S".to_owned(),
+                dedup: true,
+            };
+            let (_, headers) = encode(to, &envelope).unwrap();
             assert_eq!(headers.get("message-id"), Some(sender_id));
             headers.get(MSG_ID).unwrap().to_owned()
         };

@@ -1,8 +1,9 @@
 //! The inbox at which a publisher receives replies, each as `INBOX.TOKEN`.
 
-use crate::client::{Connection, End, Seat};
+use weida_net::Disconnect;
+
+use crate::client::{Connection, Seat, reason};
 use crate::codec::{HeaderBlock, MessageRef, Subject};
-use crate::metrics::Ended;
 
 const NO_RESPONDERS: u16 = 503;
 
@@ -11,14 +12,14 @@ pub(super) async fn subscribe(
     prefix: &Subject,
     connection: &mut Connection,
     seat: &Seat,
-) -> Result<Subject, End> {
+) -> Result<Subject, Disconnect> {
     let inbox = format!("{prefix}.{:016x}", rand::random::<u64>());
     let (Ok(replies), Ok(inbox)) = (format!("{inbox}.*").parse(), inbox.parse()) else {
-        return Err(End::broken(Ended::Unfit, "nats.inbox_prefix is too long"));
+        return Err(reason::misconfigured("nats.inbox_prefix is too long"));
     };
-    connection.subscribe(replies, None);
+    connection.subscribe(&replies, None, 0);
     let subscribed = seat.ping(connection, |_| {}).await;
-    subscribed.map_err(|end| if end.broken { End::NO_INBOX } else { end })?;
+    subscribed.map_err(|end| if end.is_broken { reason::NO_INBOX } else { end })?;
     Ok(inbox)
 }
 

@@ -16,22 +16,48 @@ mod publisher;
 mod requester;
 mod stream;
 
-use weida_bridge::{Fabric, FabricError};
+use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{FabricError, MetaNames, Route};
 
 pub(super) use self::publisher::Publisher;
 pub(super) use self::requester::Requester;
 use super::Work;
-use crate::client::{Broker, BrokerSink, Target};
+use crate::client::Broker;
+use crate::config::{SinkConfig, Target};
+
+/// The settings of a sink, derived from its `to` table and its route.
+struct BrokerSink {
+    route: Route,
+    to: Target,
+    allow_headers: MetaNames,
+    /// Whether a message to a core subject counts as delivered only if it has a subscriber. Such
+    /// messages carry a reply subject, at which the server reports "no responders".
+    needs_subscriber: bool,
+    /// The most requests that wait for a reply at once.
+    max_pending: usize,
+}
 
 /// Attaches a sink to its route.
 pub(crate) fn sink(
-    fabric: &dyn Fabric,
+    cx: &ComponentContext,
     broker: &Broker,
-    config: &BrokerSink,
+    end: &RouteEndSpec<SinkConfig>,
 ) -> Result<Work, FabricError> {
-    let sink = fabric.sink(&config.route.id)?;
+    let (spec, headers) = (&end.spec, &end.config.allow_nats_headers);
+    let config = &BrokerSink {
+        route: spec.sink_route(),
+        to: end.config.target(spec.route.is_request),
+        allow_headers: headers.iter().map(String::as_str).collect(),
+        needs_subscriber: spec.on_unroutable != Unroutable::Filter
+            && (spec.sets_on_unroutable || !spec.accepts_loss)
+            && !spec.route.is_request
+            && !spec.carries_dead_letters,
+        max_pending: spec.max_pending_replies.max(spec.max_in_flight),
+    };
+    let sink = cx.sink(&config.route.id)?;
     Ok(match &config.to {
-        Target::Subject | Target::Stream(_) | Target::Put { .. } => {
+        Target::Subject | Target::Stream { .. } | Target::Put { .. } => {
             Work::Publish(Box::new(Publisher::new(broker, config, sink)))
         }
         Target::Ask(_) | Target::Get { .. } => {

@@ -6,11 +6,14 @@ use weida_bridge::{
     AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Refusal, Reply,
     SinkHandle,
 };
+use weida_net::{Disconnect, DisconnectKind};
 
+use super::BrokerSink;
 use super::encode::Encoder;
-use crate::client::{Broker, BrokerSink, Connection, End, Target};
+use crate::client::{Broker, Connection};
 use crate::codec::{PublishRef, Subject};
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::config::Target;
+use crate::metrics::BrokerMetrics;
 
 /// A message that was written to the connection and is not confirmed.
 #[derive(Debug)]
@@ -37,8 +40,6 @@ pub(super) struct Outbox {
     /// The outcome of a delivered message.
     success: Outcome,
     may_repeat: bool,
-    /// This route's share of the broker's `in_flight` gauge.
-    counted: u64,
 }
 
 impl Outbox {
@@ -50,7 +51,7 @@ impl Outbox {
                 dropped: 0,
             },
             Target::Subject => Outcome::Receipt,
-            _ if broker.sync_always => Outcome::Stored,
+            _ if broker.nats.sync_always => Outcome::Stored,
             _ => Outcome::Accepted,
         };
         if route.is_request {
@@ -63,13 +64,12 @@ impl Outbox {
         }
         Self {
             sink,
-            encoder: Encoder::new(broker, config),
+            encoder: Encoder::new(&broker.nats.inbox_prefix, config),
             unsent: VecDeque::new(),
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
             success,
             may_repeat: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
-            counted: 0,
         }
     }
 
@@ -153,20 +153,16 @@ impl Outbox {
         let success = &self.success;
         self.sink
             .complete(self.delivered.drain(..).map(|id| (id, success.clone())));
-        let in_flight = self.in_flight.len() as u64;
-        metrics
-            .in_flight
-            .add(in_flight.saturating_sub(self.counted));
-        metrics
-            .in_flight
-            .sub(self.counted.saturating_sub(in_flight));
-        self.counted = in_flight;
+        metrics.in_flight.set(self.in_flight.len());
     }
 
     /// Returns everything to the route after the connection has ended.
-    pub(super) fn abandon(&mut self, end: &End, metrics: &BrokerMetrics) {
+    pub(super) fn abandon(&mut self, end: &Disconnect, metrics: &BrokerMetrics) {
         // Only a connection that the server closed counts toward poison.
-        let closed_by_server = end.ended == Ended::Lost && *end != End::ASKED;
+        let closed_by_server = matches!(
+            end.kind,
+            DisconnectKind::Lost | DisconnectKind::ProtocolError
+        );
         let in_flight = self
             .in_flight
             .drain(..)

@@ -11,12 +11,14 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 use weida_bridge::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
+use weida_net::Disconnect;
 
+use super::BrokerSink;
 use super::inbox;
 use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
 use crate::bridge::ended;
-use crate::client::{Broker, BrokerSink, Connection, End, Event, Notice, Role, Seat};
+use crate::client::{Broker, Connection, Event, Notice, Role, Seat, reason};
 use crate::codec::{MessageRef, Subject};
 
 /// The most deliveries taken from the route at once.
@@ -48,21 +50,27 @@ impl Publisher {
             outbox: Outbox::new(broker, config, sink),
             stream: StreamOptions::new(broker, &config.to),
             wants_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
-            inbox_prefix: config.needs_subscriber.then(|| broker.inbox_prefix.clone()),
+            inbox_prefix: config
+                .needs_subscriber
+                .then(|| broker.nats.inbox_prefix.clone()),
             inbox: None,
         }
     }
 
-    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<Infallible, End> {
+    async fn run(
+        &mut self,
+        connection: &mut Connection,
+        seat: &Seat,
+    ) -> Result<Infallible, Disconnect> {
         let mut stream = match &self.stream {
             Some(options) => Some(StreamSession::open(options, connection, seat).await?),
             None => None,
         };
         if let (None, Some(prefix)) = (&stream, &self.inbox_prefix) {
             self.inbox = match inbox::subscribe(prefix, connection, seat).await {
-                Err(end) if end.broken => {
+                Err(end) if end.is_broken => {
                     warn!(
-                        reason = end.why,
+                        reason = end.reason,
                         "cannot detect whether messages have a subscriber"
                     );
                     None
@@ -75,12 +83,12 @@ impl Publisher {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(seat.stop.cancelled());
         // Set when the publisher takes no more messages, and finishes its own until `deadline`.
-        let mut leaving: Option<End> = None;
+        let mut leaving: Option<Disconnect> = None;
         let mut deadline = pin!(sleep(Duration::ZERO));
         let mut batch = Vec::new();
         loop {
             if self.take_events(connection, &mut stream, seat)? && leaving.is_none() {
-                leaving = Some(End::LAME_DUCK);
+                leaving = Some(reason::LAME_DUCK);
                 deadline
                     .as_mut()
                     .reset(Instant::now() + connection.answer_timeout);
@@ -101,7 +109,7 @@ impl Publisher {
                 () = &mut stopped, if leaving.is_none() => true,
                 () = &mut deadline, if leaving.is_some() => {
                     info!(remaining = held, "drain timed out with unconfirmed messages");
-                    return Err(leaving.unwrap_or(End::SHUTDOWN));
+                    return Err(leaving.unwrap_or(Disconnect::SHUTDOWN));
                 }
                 _ = tick.tick(), if awaits_stream => {
                     if let Some(stream) = &mut stream {
@@ -116,7 +124,7 @@ impl Publisher {
                 }
             };
             if is_over {
-                leaving = Some(End::SHUTDOWN);
+                leaving = Some(Disconnect::SHUTDOWN);
                 deadline.as_mut().reset(Instant::now() + seat.drain);
             }
         }
@@ -128,7 +136,7 @@ impl Publisher {
         connection: &mut Connection,
         stream: &mut Option<StreamSession>,
         seat: &Seat,
-    ) -> Result<bool, End> {
+    ) -> Result<bool, Disconnect> {
         let outbox = &mut self.outbox;
         let mut is_lame_duck = false;
         while let Some(event) = connection.next_event()? {
@@ -154,7 +162,7 @@ impl Publisher {
                             // The permission may have ended at any message of the batch.
                             None => while outbox.deny(&subject) {},
                         },
-                        Notice::MayNotSubscribe { .. } => return Err(End::NO_INBOX),
+                        Notice::MayNotSubscribe { .. } => return Err(reason::NO_INBOX),
                         Notice::LameDuck | Notice::Other(_) => {}
                     }
                 }
@@ -202,7 +210,7 @@ fn on_core_reply(reply: MessageRef<'_>, outbox: &mut Outbox) {
 impl Role for Publisher {
     type Connection = Connection;
 
-    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> End {
+    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> Disconnect {
         ended(self.run(&mut connection, seat).await)
     }
 
@@ -210,7 +218,7 @@ impl Role for Publisher {
         self.outbox.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, end: &End, seat: &Seat) {
+    fn disconnected(&mut self, end: &Disconnect, seat: &Seat) {
         self.outbox.abandon(end, &seat.metrics);
     }
 }

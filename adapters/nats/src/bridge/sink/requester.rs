@@ -12,20 +12,19 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 use weida_bridge::{ConnectionState, Delivery, DeliveryId, Outcome, Refusal, Reply, SinkHandle};
+use weida_net::{Disconnect, DisconnectKind};
 
+use super::BrokerSink;
 use super::encode::Encoder;
 use crate::bridge::ended;
 use crate::bridge::headers::REVISION;
 use crate::bridge::settle::of_unsent;
 use crate::client::{
-    Answers, Api, ApiError, Broker, BrokerSink, End, Heard, Notice, Outgoing, Role, Seat, Target,
-    Unsent, Value, Wire, code, last_value,
+    Api, ApiError, Broker, Heard, Notice, Outgoing, Role, Seat, Unsent, Value, Wire, code,
+    last_value, reason,
 };
 use crate::codec::Subject;
-use crate::metrics::Ended;
-
-/// The most requests that wait for a reply at once.
-const MAX_PENDING: usize = 4096;
+use crate::config::{Answers, Target};
 
 /// The outcome of a request, with the reason if it failed.
 type Finished = (DeliveryId, Outcome, Option<String>);
@@ -38,38 +37,41 @@ pub(crate) struct Requester {
     timeout: Option<Duration>,
     domain: Option<Box<str>>,
     pending: HashSet<DeliveryId>,
+    max_pending: usize,
 }
 
 impl Requester {
     pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
         Self {
             sink,
-            encoder: Encoder::new(broker, config),
+            encoder: Encoder::new(&broker.nats.inbox_prefix, config),
             target: config.to.clone(),
             timeout: config.route.timeout,
-            domain: broker.jetstream_domain.clone(),
+            domain: broker.nats.jetstream_domain.as_deref().map(Box::from),
             pending: HashSet::new(),
+            max_pending: config.max_pending,
         }
     }
 
-    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, End> {
+    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, Disconnect> {
         if !wire.facts.inbox {
-            return Err(End::NO_INBOX);
+            return Err(reason::NO_INBOX);
         }
         let line = wire.line.clone();
         let api = Api::new(line.clone(), self.domain.as_deref());
         self.set_state(ConnectionState::Connected);
         let mut requests = FuturesUnordered::new();
         // Set when the sink takes no more requests, and waits for replies until the deadline.
-        let mut leaving: Option<(End, Instant)> = None;
+        let mut leaving: Option<(Disconnect, Instant)> = None;
         let mut batch = Vec::new();
         loop {
             if leaving.is_none() && line.is_worn() {
                 let within = self.timeout.unwrap_or_else(|| line.answer_timeout());
-                leaving = Some((End::ASKED, Instant::now() + within));
+                leaving = Some((reason::WORN, Instant::now() + within));
             }
-            let is_over =
-                |(_, until): &mut (End, Instant)| requests.is_empty() || *until <= Instant::now();
+            let is_over = |(_, until): &mut (Disconnect, Instant)| {
+                requests.is_empty() || *until <= Instant::now()
+            };
             if let Some((end, _)) = leaving.take_if(is_over) {
                 if !requests.is_empty() {
                     info!(
@@ -80,16 +82,16 @@ impl Requester {
                 return Err(end);
             }
             let until = leaving.as_ref().map(|(_, until)| *until);
-            let room = MAX_PENDING.saturating_sub(requests.len());
+            let room = self.max_pending.saturating_sub(requests.len());
             tokio::select! {
                 () = seat.stop.cancelled(), if leaving.is_none() => {
-                    leaving = Some((End::SHUTDOWN, Instant::now() + seat.drain));
+                    leaving = Some((Disconnect::SHUTDOWN, Instant::now() + seat.drain));
                 }
                 heard = wire.watch.next() => match seat.judge(&line, heard) {
                     Ok(Heard::Notice(Notice::MayNotSubscribe { subject, .. }))
-                        if line.is_inbox(&subject) => return Err(End::NO_INBOX),
+                        if line.is_inbox(&subject) => return Err(reason::NO_INBOX),
                     Ok(_) => {}
-                    Err(end) if end.ended == Ended::LameDuck && leaving.is_none() => {
+                    Err(end) if end.kind == DisconnectKind::LameDuck && leaving.is_none() => {
                         leaving = Some((end, Instant::now() + line.answer_timeout()));
                     }
                     Err(end) => return Err(end),
@@ -105,7 +107,7 @@ impl Requester {
                         requests.extend(self.start(&delivery, &api, seat));
                     }
                     if taken.is_none() {
-                        leaving = Some((End::SHUTDOWN, Instant::now() + seat.drain));
+                        leaving = Some((Disconnect::SHUTDOWN, Instant::now() + seat.drain));
                     }
                 }
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
@@ -133,7 +135,7 @@ impl Requester {
             }
         };
         self.pending.insert(id);
-        seat.metrics.in_flight.add(1);
+        seat.metrics.in_flight.set(self.pending.len());
         let (api, timeout, subject) = (api.clone(), self.timeout, message.subject.clone());
         let answers = match &self.target {
             Target::Get { bucket } => {
@@ -149,7 +151,7 @@ impl Requester {
                 }));
             }
             Target::Ask(answers) => *answers,
-            Target::Subject | Target::Stream(_) | Target::Put { .. } => Answers::First,
+            Target::Subject | Target::Stream { .. } | Target::Put { .. } => Answers::First,
         };
         Some(Box::pin(async move {
             match ask::ask(&api.line, message, answers, timeout, deadline).await {
@@ -164,7 +166,7 @@ impl Requester {
 
     fn finish(&mut self, (id, outcome, reason): Finished, seat: &Seat) {
         self.pending.remove(&id);
-        seat.metrics.in_flight.sub(1);
+        seat.metrics.in_flight.set(self.pending.len());
         match reason {
             Some(reason) => self.sink.fail(id, outcome, reason),
             None => self.sink.complete([(id, outcome)]),
@@ -207,7 +209,7 @@ fn of_api_error(error: &ApiError) -> Outcome {
 impl Role for Requester {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
         ended(self.run(&mut wire, seat).await)
     }
 
@@ -215,8 +217,8 @@ impl Role for Requester {
         self.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, _: &End, seat: &Seat) {
-        seat.metrics.in_flight.sub(self.pending.len() as u64);
+    fn disconnected(&mut self, _: &Disconnect, seat: &Seat) {
+        seat.metrics.in_flight.set(0);
         self.sink
             .complete(self.pending.drain().map(|id| (id, Outcome::Indeterminate)));
     }

@@ -6,14 +6,15 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::Instant;
 use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_net::Disconnect;
 
 use super::inbox;
 use super::outbox::{InFlight, Outbox, stored_size};
 use crate::client::{
-    ApiError, Broker, Connection, End, Seat, Target, Unsent, api_prefix, code, read_ack,
-    read_answer,
+    ApiError, Broker, Connection, Seat, Unsent, api_prefix, code, read_ack, read_answer,
 };
 use crate::codec::{Headers, MessageRef, PublishRef, Subject, matches};
+use crate::config::Target;
 use crate::metrics::BrokerMetrics;
 use crate::state::{PublishWindow, Room, Stall};
 
@@ -25,7 +26,7 @@ const INFO_TOKEN: u64 = 0;
 pub(super) struct StreamOptions {
     /// How reasons name the stream.
     name: String,
-    /// The subject that returns its limits and state, if its name is known.
+    /// The subject that returns its limits and state, unless the user may not publish to it.
     info_subject: Option<Subject>,
     inbox_prefix: Subject,
 }
@@ -34,18 +35,15 @@ impl StreamOptions {
     /// Returns `None` unless `target` is a stream or a bucket to write to.
     pub(super) fn new(broker: &Broker, target: &Target) -> Option<Self> {
         let stream = match target {
-            Target::Stream(target) => target.stream.as_deref().map(str::to_owned),
-            Target::Put { bucket } => Some(format!("KV_{bucket}")),
+            Target::Stream { stream, .. } => stream.clone(),
+            Target::Put { bucket } => format!("KV_{bucket}"),
             Target::Subject | Target::Ask(_) | Target::Get { .. } => return None,
         };
-        let api = api_prefix(broker.jetstream_domain.as_deref());
-        let info = stream
-            .as_ref()
-            .map(|stream| format!("{api}.STREAM.INFO.{stream}"));
+        let api = api_prefix(broker.nats.jetstream_domain.as_deref());
         Some(Self {
-            name: stream.map_or_else(|| "the stream".to_owned(), |name| format!("stream {name}")),
-            info_subject: info.and_then(|subject| subject.parse().ok()),
-            inbox_prefix: broker.inbox_prefix.clone(),
+            name: format!("stream {stream}"),
+            info_subject: format!("{api}.STREAM.INFO.{stream}").parse().ok(),
+            inbox_prefix: broker.nats.inbox_prefix.clone(),
         })
     }
 }
@@ -73,7 +71,7 @@ impl StreamSession {
         options: &StreamOptions,
         connection: &mut Connection,
         seat: &Seat,
-    ) -> Result<Self, End> {
+    ) -> Result<Self, Disconnect> {
         let inbox = inbox::subscribe(&options.inbox_prefix, connection, seat).await?;
         let mut session = Self {
             options: options.clone(),
@@ -118,8 +116,12 @@ impl StreamSession {
         if self.stored + self.duplicates > 0 && self.window.is_exhausted() {
             self.request_info(connection);
         }
-        metrics.published.add(std::mem::take(&mut self.stored));
-        metrics.duplicates.add(std::mem::take(&mut self.duplicates));
+        if self.stored + self.duplicates > 0 {
+            metrics.published.inc_by(std::mem::take(&mut self.stored));
+            metrics
+                .duplicates
+                .inc_by(std::mem::take(&mut self.duplicates));
+        }
         // The keys with a message in flight, once the window has ended pipelining for this call.
         let mut busy: Option<HashSet<u64>> = None;
         let mut next = 0;

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use weida_bridge::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
+use weida_net::{Disconnect, DisconnectKind};
 
 pub(super) use self::exhausted::is_advisory;
 
@@ -22,8 +23,8 @@ use self::exhausted::Exhausted;
 use self::session::Session;
 use self::unreadable::Suspicion;
 use super::convert::{Converted, Converter};
-use crate::client::{Bound, End, Incoming, Role, Seat, StreamOrigin, Unreadable, Wire};
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::client::{Bound, Incoming, Role, Seat, StreamOrigin, Unreadable, Wire};
+use crate::metrics::BrokerMetrics;
 use crate::state::{AckAddress, AckKind, PendingAcks};
 
 /// The source of a route that reads a stream. Its tags are stream sequences.
@@ -54,13 +55,13 @@ pub(crate) struct Consumer {
 impl Consumer {
     pub(super) fn new(
         route: &Route,
-        origin: &StreamOrigin,
+        origin: StreamOrigin,
         domain: Option<Box<str>>,
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
         Self {
-            origin: origin.clone(),
+            origin,
             domain,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
             id_salt: 0,
@@ -94,10 +95,12 @@ impl Consumer {
             .as_ref()
             .map_or_else(|bad| &bad.reply, |message| &message.reply);
         let Ok(address) = AckAddress::parse(reply.as_deref().unwrap_or_default()) else {
-            metrics.no_ack_subject.add(1);
+            metrics.no_ack_subject.inc();
             return None;
         };
-        metrics.redelivered.add(u64::from(address.delivered > 1));
+        if address.delivered > 1 {
+            metrics.redelivered.inc();
+        }
         if self.pending.conflicts_with(&address) {
             // The route still delivers its old messages, which must not acknowledge the new ones.
             self.received.clear();
@@ -171,12 +174,12 @@ impl Consumer {
 impl Role for Consumer {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
         let end = match Session::open(self, &mut wire, seat).await {
             Ok(session) => crate::bridge::ended(session.run().await),
             Err(end) => end,
         };
-        if end.ended == Ended::Lost {
+        if end.kind == DisconnectKind::Lost {
             self.suspicion.lost(Instant::now());
         }
         wire.line.flush().await;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{AckTag, DropCause, Envelope, Meta, SessionRef, SourceHandle, Topic};
+use weida_bridge::{AckTag, DropCause, Envelope, Meta, Route, SessionRef, SourceHandle, Topic};
 
 use crate::bridge::headers::Crossing;
 use crate::bridge::names::NATS;
-use crate::client::{Broker, BrokerSource, Incoming, Origin, Unreadable};
-use crate::codec::{BadHeaders, HeaderBlock, Headers, MessageRef};
+use crate::client::{Broker, Incoming, Unreadable};
+use crate::codec::{BadHeaders, HeaderBlock, Headers, MessageRef, QueueGroup};
 use crate::metrics::BrokerMetrics;
 use crate::state::AckAddress;
 
@@ -43,13 +43,9 @@ pub(super) struct Converter {
 }
 
 impl Converter {
-    pub(super) fn new(broker: &Broker, config: &BrokerSource) -> Self {
-        let queue = match &config.from {
-            Origin::Subject(from) => from.queue.as_ref(),
-            Origin::Stream(_) | Origin::Bucket { .. } => None,
-        };
+    pub(super) fn new(broker: &Broker, route: &Route, queue: Option<&QueueGroup>) -> Self {
         Self {
-            max_message_bytes: config.route.max_message_bytes,
+            max_message_bytes: route.max_message_bytes,
             queue: queue.map(|queue| queue.as_str().into()),
             last_topic: Topic::new(&NATS, ""),
             plain_meta: None,
@@ -58,7 +54,7 @@ impl Converter {
                 listener: (*broker.name).into(),
                 principal: None,
                 foreign: (&*broker.name).into(),
-                address: broker.addrs.first().map(ToString::to_string),
+                address: broker.urls.first().map(ToString::to_string),
             }),
         }
     }
@@ -168,7 +164,10 @@ impl Converter {
             queue: self.queue.as_deref(),
         };
         match crossing.fill(&mut converted.envelope) {
-            Ok(removed) => metrics.reserved_meta_removed.add(removed),
+            Ok(0) => {}
+            Ok(removed) => {
+                metrics.reserved_meta_removed.inc_by(removed);
+            }
             Err(error) => converted.error = Some((DropCause::MetaTooLarge, error.to_string())),
         }
     }

@@ -1,11 +1,13 @@
 //! Requests for the messages of a consumer, and what the server says in place of messages. [nats 9]
 
 use tokio::time::Instant;
+use weida_net::Disconnect;
 
 use super::consume::is_advisory;
-use crate::client::{Api, Bound, End, Heard, Incoming, Line, Notice, Reader, Unsent, may_not_read};
+use crate::client::{
+    Api, Bound, Heard, Incoming, Line, Notice, Reader, Unsent, may_not_read, reason,
+};
 use crate::codec::Subject;
-use crate::metrics::Ended;
 use crate::state::{Ask, Pull, PullTerms, Verdict};
 
 /// How one consumer is asked for messages on one connection.
@@ -15,7 +17,7 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(api: &Api, bound: &Bound) -> Result<Self, End> {
+    pub(super) fn new(api: &Api, bound: &Bound) -> Result<Self, Disconnect> {
         let next = format!("CONSUMER.MSG.NEXT.{}.{}", bound.stream, bound.name);
         Ok(Self {
             next: api.subject(&next)?,
@@ -24,10 +26,14 @@ impl Fetcher {
     }
 
     /// Subscribes to `inbox`, to which the following requests deliver.
-    pub(super) async fn subscribe(&mut self, line: &Line, inbox: String) -> Result<Reader, End> {
+    pub(super) async fn subscribe(
+        &mut self,
+        line: &Line,
+        inbox: String,
+    ) -> Result<Reader, Disconnect> {
         self.inbox = inbox;
         let subscribed = line.subscribe(&format!("{}.*", self.inbox), None).await;
-        subscribed.map_err(|_gone| End::LOST)
+        subscribed.map_err(|_gone| reason::LOST)
     }
 
     pub(super) async fn send(&self, line: &Line, ask: Ask) -> Result<(), Unsent> {
@@ -44,8 +50,8 @@ impl Fetcher {
 
     /// Ends the connection over a refusal without which no consumer can be read, also when the server had allowed it before.
     /// [nats 13]
-    pub(super) fn hear(&self, heard: Heard) -> Result<(), End> {
-        let broken = |why| Err(End::broken(Ended::Unfit, why));
+    pub(super) fn hear(&self, heard: Heard) -> Result<(), Disconnect> {
+        let broken = |why| Err(reason::misconfigured(why));
         match heard {
             // Without the advisories a message that was given up is missed later.
             Heard::Notice(Notice::MayNotSubscribe { subject, .. }) if !is_advisory(&subject) => {
@@ -70,14 +76,14 @@ pub(super) fn of_status(
     message: &Incoming,
     code: u16,
     text: &str,
-) -> Result<(), End> {
+) -> Result<(), Disconnect> {
     let id = message.subject.rsplit('.').next();
     let id = id.and_then(|id| id.parse().ok());
     let unsent = message.headers.get("Nats-Pending-Messages");
     let unsent = unsent.and_then(|it| it.parse().ok());
     match pull.on_status(id, code, text, unsent, Instant::now()) {
         Verdict::GoOn => Ok(()),
-        Verdict::Rebind(why) => Err(End::new(Ended::Unfit, why).saying(text)),
-        Verdict::Broken(why) => Err(End::broken(Ended::Unfit, why).saying(text)),
+        Verdict::Rebind(why) => Err(reason::unavailable(why).with_detail(text)),
+        Verdict::Broken(why) => Err(reason::misconfigured(why).with_detail(text)),
     }
 }

@@ -14,34 +14,37 @@ mod fetcher;
 mod subscribe;
 mod watch;
 
-use weida_bridge::{Fabric, FabricError};
+use weida_bridge::FabricError;
+use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 
 pub(super) use self::consume::Consumer;
 use self::convert::Converter;
 pub(super) use self::subscribe::Subscriber;
 pub(super) use self::watch::Watch;
 use super::Work;
-use crate::client::{Broker, BrokerSource, Origin};
+use crate::client::{Broker, StreamOrigin};
+use crate::config::SourceConfig;
 
 /// Attaches a source to its route.
 pub(crate) fn source(
-    fabric: &dyn Fabric,
+    cx: &ComponentContext,
     broker: &Broker,
-    config: &BrokerSource,
+    end: &RouteEndSpec<SourceConfig>,
 ) -> Result<Work, FabricError> {
-    let route = &config.route;
-    let source = fabric.source(&route.id)?;
-    let converter = Converter::new(broker, config);
-    let domain = broker.jetstream_domain.clone();
-    Ok(match &config.from {
-        Origin::Subject(origin) => {
-            Work::Subscribe(Box::new(Subscriber::new(route, origin, converter, source)))
-        }
-        Origin::Stream(origin) => Work::Consume(Box::new(Consumer::new(
-            route, origin, domain, converter, source,
-        ))),
-        Origin::Bucket { bucket, keys } => Work::Watch(Box::new(Watch::new(
+    let (config, route) = (&end.config, end.spec.source_route());
+    let source = cx.source(&route.id)?;
+    let converter = Converter::new(broker, &route, config.queue.as_ref());
+    let domain = broker.nats.jetstream_domain.as_deref().map(Box::from);
+    Ok(if let Some(bucket) = &config.bucket {
+        let keys = config.watched_keys();
+        Work::Watch(Box::new(Watch::new(
             bucket, keys, domain, converter, source,
-        ))),
+        )))
+    } else if let Some(origin) = StreamOrigin::new(end, cx.process.gateway_id) {
+        Work::Consume(Box::new(Consumer::new(
+            &route, origin, domain, converter, source,
+        )))
+    } else {
+        Work::Subscribe(Box::new(Subscriber::new(end, converter, source)))
     })
 }

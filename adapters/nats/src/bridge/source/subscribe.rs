@@ -12,16 +12,19 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
+use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::{
-    Ack, AckTag, Claim, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle,
+    Ack, AckTag, Claim, ConnectionState, DropCause, Outcome, Refusal, SourceHandle,
 };
+use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
 use crate::bridge::headers::from_reply;
 use crate::bridge::settle::ServiceError;
-use crate::client::{Connection, End, Event, Notice, Role, Seat, SubjectOrigin, may_not_read};
-use crate::codec::{Headers, MessageRef, PublishRef, Subject};
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::client::{Connection, Event, Notice, Role, Seat, may_not_read};
+use crate::codec::{Headers, MessageRef, PublishRef, QueueGroup, Subject, matches};
+use crate::config::SourceConfig;
+use crate::metrics::BrokerMetrics;
 
 /// Replies are dropped while this many bytes wait for a server that does not read.
 const MAX_BUFFERED_REPLIES: usize = 64 << 20;
@@ -30,9 +33,14 @@ const MAX_BUFFERED_REPLIES: usize = 64 << 20;
 /// cluster learns of the new one first.
 const HANDOVER: Duration = Duration::from_secs(1);
 
-/// The source of a route that reads a subject.
+/// The source of a route that reads core subjects.
 pub(crate) struct Subscriber {
-    origin: SubjectOrigin,
+    /// One subscription each. The index of a subject is its subscription ID.
+    subjects: Vec<Subject>,
+    queue: Option<QueueGroup>,
+    /// The bounds of the backlog.
+    max_messages: usize,
+    max_bytes: usize,
     is_request: bool,
     converter: Converter,
     source: SourceHandle,
@@ -50,14 +58,16 @@ pub(crate) struct Subscriber {
 
 impl Subscriber {
     pub(super) fn new(
-        route: &Route,
-        origin: &SubjectOrigin,
+        end: &RouteEndSpec<SourceConfig>,
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
         Self {
-            origin: origin.clone(),
-            is_request: route.is_request,
+            subjects: end.config.distinct_subjects(),
+            queue: end.config.queue.clone(),
+            max_messages: end.spec.buffer.0,
+            max_bytes: end.spec.buffer.1,
+            is_request: end.spec.route.is_request,
             converter,
             source,
             is_full: false,
@@ -70,7 +80,7 @@ impl Subscriber {
     }
 
     /// Serves the subscription until shutdown.
-    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+    async fn run(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), Disconnect> {
         self.subscribe(connection, seat).await?;
         self.set_state(ConnectionState::Connected);
         let mut stopped = pin!(seat.stop.cancelled());
@@ -107,12 +117,18 @@ impl Subscriber {
     }
 
     /// Subscribes, and takes over from the connection to a server in lame duck mode.
-    async fn subscribe(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+    async fn subscribe(
+        &mut self,
+        connection: &mut Connection,
+        seat: &Seat,
+    ) -> Result<(), Disconnect> {
         let metrics = &*seat.metrics;
-        connection.subscribe(self.origin.subject.clone(), self.origin.queue.clone());
+        for (sid, subject) in self.subjects.iter().enumerate() {
+            connection.subscribe(subject, self.queue.as_ref(), sid);
+        }
         // Outside a queue group both connections receive each message. Servers forward a message to
         // each other in their own time, so one that is between them now can be missed.
-        let is_duplicated = self.previous.is_some() && self.origin.queue.is_none();
+        let is_duplicated = self.previous.is_some() && self.queue.is_none();
         let receive = |message: MessageRef<'_>| {
             if !is_duplicated {
                 self.receive(message, Instant::now(), metrics);
@@ -134,15 +150,22 @@ impl Subscriber {
     }
 
     /// Ends the subscription and receives the messages that are in transit.
-    async fn unsubscribe(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
-        connection.unsubscribe();
+    async fn unsubscribe(
+        &mut self,
+        connection: &mut Connection,
+        seat: &Seat,
+    ) -> Result<(), Disconnect> {
+        // In reverse, so that no message is skipped in favor of a subscription that has ended.
+        for sid in (0..self.subjects.len()).rev() {
+            connection.unsubscribe(sid);
+        }
         let receive =
             |message: MessageRef<'_>| self.receive(message, Instant::now(), &seat.metrics);
         seat.ping(connection, receive).await
     }
 
     /// Unsubscribes, and waits until the route has all messages and all requests are answered.
-    async fn drain(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), End> {
+    async fn drain(&mut self, connection: &mut Connection, seat: &Seat) -> Result<(), Disconnect> {
         self.leave_previous(seat).await;
         self.unsubscribe(connection, seat).await?;
         loop {
@@ -158,16 +181,31 @@ impl Subscriber {
         }
     }
 
+    /// Returns whether an earlier subscription also receives this message. In a queue group, the
+    /// server already picks only one of the subscriptions that match.
+    fn is_copy(&self, message: MessageRef<'_>) -> bool {
+        if self.subjects.len() == 1 || self.queue.is_some() {
+            return false;
+        }
+        let subject = String::from_utf8_lossy(message.subject);
+        let mut earlier = self.subjects.iter().take(message.sid().unwrap_or(0));
+        earlier.any(|filter| matches(filter.as_str(), &subject))
+    }
+
     fn receive(&mut self, message: MessageRef<'_>, now: Instant, metrics: &BrokerMetrics) {
+        if self.is_copy(message) {
+            return;
+        }
         let reply_subject = self.is_request.then(|| reply_subject(message)).flatten();
         if self.is_request && reply_subject.is_none() {
-            return metrics.no_reply_subject.add(1);
+            metrics.no_reply_subject.inc();
+            return;
         }
         if self.is_full {
             let outcome = Outcome::Dropped(DropCause::QueueFull);
             self.source.discard(message.payload.len(), &outcome);
-            metrics.slow_consumer.add(1);
-            if self.replies.len() < self.origin.buffer_messages {
+            metrics.slow_consumer.inc();
+            if self.replies.len() < self.max_messages {
                 self.replies
                     .extend(reply_subject.map(|subject| (subject, outcome)));
             }
@@ -188,14 +226,14 @@ impl Subscriber {
 
     /// Applies the backlog's bounds. Call it after the route has had a chance to admit messages.
     fn limit_backlog(&mut self, metrics: &BrokerMetrics) {
-        let max_messages = self.origin.buffer_messages;
+        let max_messages = self.max_messages;
         if self.source.backlog() > max_messages {
             metrics
                 .slow_consumer
-                .add(self.source.shed(max_messages) as u64);
+                .inc_by(self.source.shed(max_messages) as u64);
         }
-        self.is_full = self.source.backlog() >= max_messages
-            || self.source.backlog_bytes() >= self.origin.buffer_bytes;
+        self.is_full =
+            self.source.backlog() >= max_messages || self.source.backlog_bytes() >= self.max_bytes;
     }
 
     fn take_acks(&mut self) {
@@ -209,7 +247,7 @@ impl Subscriber {
     fn write_replies(&mut self, connection: &mut Connection, metrics: &BrokerMetrics) {
         for (subject, outcome) in self.replies.drain(..) {
             if connection.buffered() > MAX_BUFFERED_REPLIES {
-                metrics.reply_undeliverable.add(1);
+                metrics.reply_undeliverable.inc();
                 continue;
             }
             let mut send = |headers: &Headers, payload: &[u8]| {
@@ -229,13 +267,13 @@ impl Subscriber {
                 failure => ServiceError::of(failure),
             };
             if send(&error.to_headers(), b"").is_err() {
-                metrics.reply_undeliverable.add(1);
+                metrics.reply_undeliverable.inc();
             }
         }
     }
 
     /// Receives the messages in the previous connection's read buffer.
-    fn read_previous(&mut self, exchanged: Result<(), End>) {
+    fn read_previous(&mut self, exchanged: Result<(), Disconnect>) {
         let (Some((mut connection, metrics)), Ok(())) = (self.previous.take(), exchanged) else {
             return;
         };
@@ -255,7 +293,9 @@ impl Subscriber {
 }
 
 /// Polls the previous connection, if there is one. Cancel safe.
-async fn exchange(previous: &mut Option<(Connection, Arc<BrokerMetrics>)>) -> Result<(), End> {
+async fn exchange(
+    previous: &mut Option<(Connection, Arc<BrokerMetrics>)>,
+) -> Result<(), Disconnect> {
     match previous {
         Some((connection, _)) => connection.exchange().await,
         None => pending().await,
@@ -281,9 +321,9 @@ fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
 impl Role for Subscriber {
     type Connection = Connection;
 
-    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> End {
+    async fn serve(&mut self, mut connection: Connection, seat: &Seat) -> Disconnect {
         if let Err(end) = self.run(&mut connection, seat).await {
-            if end.ended == Ended::LameDuck {
+            if end.kind == DisconnectKind::LameDuck {
                 self.previous = Some((connection, Arc::clone(&seat.metrics)));
                 self.read_previous(Ok(()));
             }
@@ -296,7 +336,7 @@ impl Role for Subscriber {
             let remaining = self.source.backlog().max(self.source.outstanding());
             info!(remaining, "drain timed out with messages in flight");
         }
-        End::SHUTDOWN
+        Disconnect::SHUTDOWN
     }
 
     async fn idle(&mut self) -> Infallible {

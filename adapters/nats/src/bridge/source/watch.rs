@@ -9,13 +9,14 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weida_bridge::{Ack, ConnectionState, SourceHandle};
+use weida_net::Disconnect;
 
 use super::convert::Converter;
 use super::fetcher::{Fetcher, of_status};
 use crate::bridge::ended;
-use crate::client::{Api, End, Incoming, Role, Seat, Unreadable, Wire, watch};
+use crate::client::{Api, Incoming, Role, Seat, Unreadable, Wire, reason, watch};
 use crate::codec::Subject;
-use crate::metrics::{BrokerMetrics, Ended};
+use crate::metrics::BrokerMetrics;
 use crate::state::{AckAddress, Pull, PullTerms};
 
 /// Values that may wait for the route; the rest stays in the bucket.
@@ -26,7 +27,7 @@ pub(crate) struct Watch {
     stream: Box<str>,
     /// What its keys begin with, as subjects.
     prefix: Box<str>,
-    keys: Subject,
+    keys: Box<str>,
     domain: Option<Box<str>>,
     converter: Converter,
     source: SourceHandle,
@@ -39,7 +40,7 @@ pub(crate) struct Watch {
 impl Watch {
     pub(super) fn new(
         bucket: &str,
-        keys: &Subject,
+        keys: &str,
         domain: Option<Box<str>>,
         converter: Converter,
         source: SourceHandle,
@@ -47,7 +48,7 @@ impl Watch {
         Self {
             stream: format!("KV_{bucket}").into(),
             prefix: format!("$KV.{bucket}.").into(),
-            keys: keys.clone(),
+            keys: keys.into(),
             domain,
             converter,
             source,
@@ -56,15 +57,15 @@ impl Watch {
         }
     }
 
-    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, End> {
+    async fn run(&mut self, wire: &mut Wire, seat: &Seat) -> Result<Infallible, Disconnect> {
         let line = wire.line.clone();
         let api = Api::new(line.clone(), self.domain.as_deref());
         if !wire.facts.inbox {
-            return Err(End::NO_INBOX);
+            return Err(reason::NO_INBOX);
         }
         let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
         let filter = filter
-            .map_err(|_| End::broken(Ended::Unfit, "the watch pattern is not a valid subject"))?;
+            .map_err(|_| reason::misconfigured("the watch pattern is not a valid subject"))?;
         let after = seat
             .attend(wire, position(&api, &self.stream, self.seen))
             .await?;
@@ -80,15 +81,15 @@ impl Watch {
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
             let room = IN_HAND.saturating_sub(waiting);
             while let Some(next) = pull.next_ask(room, Instant::now()) {
-                ask.send(&line, next).await.map_err(|_gone| End::LOST)?;
+                ask.send(&line, next).await.map_err(|_gone| reason::LOST)?;
             }
             let silent_at = pull.watchdog();
             tokio::select! {
-                () = seat.stop.cancelled() => return Err(End::SHUTDOWN),
+                () = seat.stop.cancelled() => return Err(Disconnect::SHUTDOWN),
                 heard = wire.watch.next() => ask.hear(seat.judge(&line, heard)?)?,
                 () = self.source.acks(&mut self.acks) => self.acks.clear(),
                 message = reader.next() => {
-                    let message = message.ok_or(End::LOST)?;
+                    let message = message.ok_or(reason::LOST)?;
                     if let Ok(message) = &message
                         && let Some((code, text)) = &message.status
                     {
@@ -100,7 +101,7 @@ impl Watch {
                 }
                 () = sleep_until(silent_at.unwrap_or_else(Instant::now)), if silent_at.is_some() => {
                     if pull.is_silent(Instant::now()) {
-                        return Err(End::new(Ended::Silent, "the bucket watch stopped responding"));
+                        return Err(reason::silent("the bucket watch stopped responding"));
                     }
                 }
             }
@@ -112,14 +113,14 @@ impl Watch {
         mut message: Result<Incoming, Unreadable>,
         expected: &mut u64,
         metrics: &BrokerMetrics,
-    ) -> Result<(), End> {
+    ) -> Result<(), Disconnect> {
         let (subject, reply) = match &mut message {
             Ok(message) => (&mut message.subject, &message.reply),
             Err(message) => (&mut message.subject, &message.reply),
         };
         let address = AckAddress::parse(reply.as_deref().unwrap_or_default());
         let Ok(address) = address else {
-            metrics.no_ack_subject.add(1);
+            metrics.no_ack_subject.inc();
             return Ok(());
         };
         if address.consumer_seq != *expected {
@@ -128,8 +129,7 @@ impl Watch {
                 got = address.consumer_seq,
                 "gap in bucket updates"
             );
-            return Err(End::new(
-                Ended::Unfit,
+            return Err(reason::unavailable(
                 "missed a bucket update; restarting the watch",
             ));
         }
@@ -165,7 +165,7 @@ async fn position(api: &Api, stream: &str, seen: Option<u64>) -> Option<u64> {
 impl Role for Watch {
     type Connection = Wire;
 
-    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> End {
+    async fn serve(&mut self, mut wire: Wire, seat: &Seat) -> Disconnect {
         ended(self.run(&mut wire, seat).await)
     }
 

@@ -2,11 +2,11 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use weida_net::Disconnect;
 
-use crate::client::end::End;
+use crate::client::reason;
 use crate::client::wire::{Line, Outgoing, Unsent};
 use crate::codec::Subject;
-use crate::metrics::Ended;
 
 /// Numbers of errors that mean something to us.
 pub(crate) mod code {
@@ -59,30 +59,26 @@ impl ApiError {
 }
 
 /// A route cannot run on this connection.
-impl From<ApiError> for End {
+impl From<ApiError> for Disconnect {
     fn from(error: ApiError) -> Self {
         let end = match &error {
-            ApiError::Unsent(Unsent::Ended) => return Self::LOST,
+            ApiError::Unsent(Unsent::Ended) => return reason::LOST,
             ApiError::Unsent(Unsent::Denied) => {
-                Self::broken(Ended::Unfit, "no permission to use the JetStream API")
+                reason::misconfigured("no permission to use the JetStream API")
             }
-            ApiError::Unsent(Unsent::Nobody) => Self::new(
-                Ended::Unfit,
+            ApiError::Unsent(Unsent::Nobody) => reason::unavailable(
                 "JetStream is unavailable; check that it is enabled for the account and domain",
             ),
-            ApiError::Unsent(_) => {
-                Self::new(Ended::Silent, "the JetStream API did not respond in time")
-            }
-            _ if error.is(code::NO_STREAM) => Self::new(Ended::Unfit, "the stream does not exist"),
-            _ if error.is(code::NO_CONSUMER) => Self::new(
-                Ended::Unfit,
+            ApiError::Unsent(_) => reason::silent("the JetStream API did not respond in time"),
+            _ if error.is(code::NO_STREAM) => reason::unavailable("the stream does not exist"),
+            _ if error.is(code::NO_CONSUMER) => reason::unavailable(
                 "the consumer does not exist; create it or set provision = \"ensure\"",
             ),
             ApiError::Refused { .. } | ApiError::Malformed => {
-                Self::new(Ended::Unfit, "a JetStream API request failed")
+                reason::unavailable("a JetStream API request failed")
             }
         };
-        end.saying(&error.to_string())
+        end.with_detail(error)
     }
 }
 

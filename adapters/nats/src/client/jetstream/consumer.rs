@@ -7,15 +7,77 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 use tracing::{info, warn};
+use weida_bridge::GatewayId;
+use weida_bridge::adapter::RouteEndSpec;
+use weida_bridge::engine::Ordering;
+use weida_net::Disconnect;
 
 use super::api::{Api, ApiError, code};
-use super::default_consumer;
-use crate::client::config::{ConsumerName, Provision, Start, StreamOrigin};
-use crate::client::end::End;
+use super::default_consumer::{self, DefaultConsumer};
+use crate::client::reason;
 use crate::client::wire::Facts;
 use crate::codec::{Subject, is_literal};
-use crate::metrics::Ended;
+use crate::config::{SourceConfig, Start, StreamReader};
 use crate::state::ConsumerState;
+
+/// The durable pull consumer that a route needs.
+#[derive(Debug, Clone)]
+pub(crate) struct StreamOrigin {
+    pub(crate) config: SourceConfig,
+    pub(crate) stream: Box<str>,
+    /// The consumer's filter subjects. Empty for the whole stream.
+    pub(crate) filters: Vec<Subject>,
+    /// The most unacknowledged messages.
+    pub(crate) in_flight: u32,
+    /// Whether no other client reads this consumer. If so, a new process has the messages that its
+    /// predecessor left unacknowledged redelivered at once, instead of after `ack_wait`.
+    pub(crate) exclusive: bool,
+    consumer: ConsumerName,
+}
+
+/// How a route finds its consumer.
+#[derive(Debug, Clone)]
+enum ConsumerName {
+    Configured(String),
+    Default(DefaultConsumer),
+}
+
+impl StreamOrigin {
+    /// Returns `None` unless the source reads a stream.
+    pub(crate) fn new(end: &RouteEndSpec<SourceConfig>, gateway: GatewayId) -> Option<Self> {
+        let (config, route) = (&end.config, &end.spec);
+        Some(Self {
+            stream: config.stream.as_deref()?.into(),
+            config: config.clone(),
+            filters: config.distinct_subjects(),
+            in_flight: match route.ordering {
+                // A redelivered message would otherwise arrive after later ones.
+                Ordering::Total => 1,
+                Ordering::PerKey | Ordering::None => {
+                    u32::try_from(route.max_in_flight).unwrap_or(u32::MAX)
+                }
+            },
+            // Clients that share a consumer cannot keep an order.
+            exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
+            consumer: match &config.consumer {
+                Some(name) => ConsumerName::Configured(name.clone()),
+                None => ConsumerName::Default(DefaultConsumer {
+                    prefix: format!("weida-{gateway}-"),
+                    reader: StreamReader::new(end),
+                    others: {
+                        let (own, all) = (StreamReader::new(end), config.stream_readers.iter());
+                        all.filter(|reader| **reader != own).cloned().collect()
+                    },
+                }),
+            },
+        })
+    }
+
+    /// Describes the first setting of a consumer's configuration that the route cannot use.
+    pub(crate) fn difference(&self, config: &Value) -> Option<String> {
+        difference(&wanted(self), config, self)
+    }
+}
 
 /// A consumer that is as the route asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,18 +118,22 @@ pub(crate) async fn consumer_state(api: &Api, bound: &Bound) -> Result<ConsumerS
 }
 
 /// Finds the consumer of a route, or makes it where the route says so.
-pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Result<Bound, End> {
+pub(crate) async fn bind(
+    api: &Api,
+    facts: &Facts,
+    origin: &StreamOrigin,
+) -> Result<Bound, Disconnect> {
     if origin.filters.len() > 1 && !facts.is_at_least(2, 10) {
         // Measured with 2.9.10: it takes the consumer, forgets the filters, and delivers the whole stream.
         let why = "multiple filter subjects require NATS 2.10 or later";
-        return Err(End::broken(Ended::Unfit, why).saying(&facts.version));
+        return Err(reason::misconfigured(why).with_detail(&facts.version));
     }
-    if !origin.stream_subjects.is_empty() {
+    if !origin.config.stream_subjects.is_empty() {
         ensure_stream(api, origin).await?;
     }
     let stream = &*origin.stream;
     let consumer = &*match &origin.consumer {
-        ConsumerName::Configured(name) => name.to_string(),
+        ConsumerName::Configured(name) => name.clone(),
         ConsumerName::Default(default) => default_consumer::resolve(api, stream, default).await?,
     };
     let wanted = wanted(origin);
@@ -76,7 +142,7 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         .await;
     let (there, made) = match found {
         Ok(there) => (there, false),
-        Err(error) if error.is(code::NO_CONSUMER) && origin.provision != Provision::Passive => {
+        Err(error) if error.is(code::NO_CONSUMER) && origin.config.manages_consumer() => {
             info!(stream, consumer, "creating consumer");
             (create(api, origin, consumer, wanted.clone()).await?, true)
         }
@@ -91,7 +157,7 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         if let Err(error) = api.ask(&what, &json!({})).await {
             warn!(%error, stream, consumer, "failed to delete consumer that was created with the wrong configuration");
         }
-    } else if origin.provision == Provision::Ensure {
+    } else if origin.config.manages_consumer() {
         let had_wildcard = filter_subjects(config(&there))
             .iter()
             .any(|filter| !is_literal(filter));
@@ -102,7 +168,7 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         if has_wildcard && !had_wildcard && !facts.is_at_least(2, 10) {
             // Version 2.9.10 accepts the update, and then delivers no more messages.
             let why = "adding a wildcard to a consumer's filter requires NATS 2.10 or later";
-            return Err(End::broken(Ended::Unfit, why).saying(&difference));
+            return Err(reason::misconfigured(why).with_detail(&difference));
         }
         info!(stream, consumer, difference, "updating consumer");
         match put(api, stream, consumer, &changed(&there, &wanted, origin)).await {
@@ -118,7 +184,7 @@ pub(crate) async fn bind(api: &Api, facts: &Facts, origin: &StreamOrigin) -> Res
         }
     }
     let why = "the consumer's configuration does not match the route";
-    Err(End::broken(Ended::Unfit, why).saying(&difference))
+    Err(reason::misconfigured(why).with_detail(&difference))
 }
 
 fn config(info: &Value) -> &Value {
@@ -153,16 +219,21 @@ fn wanted(origin: &StreamOrigin) -> Map<String, Value> {
         [one] => want("filter_subject", json!(one)),
         _ => want("filter_subjects", json!(subjects)),
     };
-    match (origin.backoff.is_empty(), origin.ack_wait) {
-        (true, Some(ack_wait)) => want("ack_wait", nanos(ack_wait)),
+    match (origin.config.backoff.is_empty(), origin.config.ack_wait) {
+        (true, Some(ack_wait)) => want("ack_wait", nanos(ack_wait.get())),
         (true, None) => None,
         // The first of them is the wait of the first delivery.
         (false, _) => want(
             "backoff",
-            origin.backoff.iter().copied().map(nanos).collect(),
+            origin
+                .config
+                .backoff
+                .iter()
+                .map(|delay| nanos(delay.get()))
+                .collect(),
         ),
     };
-    if let Some(times) = origin.max_deliver {
+    if let Some(times) = origin.config.max_deliver {
         want("max_deliver", json!(times));
     }
     wanted
@@ -178,7 +249,7 @@ async fn create(
     name: &str,
     mut config: Map<String, Value>,
 ) -> Result<Value, ApiError> {
-    let start = match origin.start {
+    let start = match origin.config.start {
         Start::First => "all",
         Start::New => "new",
     };
@@ -226,7 +297,7 @@ fn changed(
 
 /// Whether a consumer lets as many messages go at once as the route takes, and no more than one where their order is to be kept.
 fn has_room(pending: Option<i64>, origin: &StreamOrigin) -> bool {
-    let needs = i64::from(origin.batch.min(origin.in_flight));
+    let needs = i64::from(origin.config.batch.as_u32().min(origin.in_flight));
     match pending {
         Some(pending) if origin.in_flight == 1 => pending == 1,
         Some(pending) => pending <= 0 || pending >= needs,
@@ -242,9 +313,14 @@ fn room(origin: &StreamOrigin) -> u32 {
     }
 }
 
-async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), End> {
+async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), Disconnect> {
     let stream = &origin.stream;
-    let subjects: Vec<&str> = origin.stream_subjects.iter().map(Subject::as_str).collect();
+    let subjects: Vec<&str> = origin
+        .config
+        .stream_subjects
+        .iter()
+        .map(Subject::as_str)
+        .collect();
     let found = api.ask(&format!("STREAM.INFO.{stream}"), &json!({})).await;
     let there = match found {
         Ok(there) => there,
@@ -266,14 +342,17 @@ async fn ensure_stream(api: &Api, origin: &StreamOrigin) -> Result<(), End> {
     if has != Some(&json!(subjects)) {
         let why = "the stream's subjects do not match stream_subjects";
         let detail = has.map_or_else(String::new, ToString::to_string);
-        return Err(End::broken(Ended::Unfit, why).saying(&detail));
+        return Err(reason::misconfigured(why).with_detail(&detail));
     }
     Ok(())
 }
 
 /// The first thing that is not as asked for, in words.
 fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -> Option<String> {
-    if has.get("deliver_subject").is_some_and(|it| it != "") {
+    if has
+        .get("deliver_subject")
+        .is_some_and(|subject| subject != "")
+    {
         return Some("it is a push consumer, but the route needs a pull consumer".to_owned());
     }
     let has_filters = filter_subjects(has);
@@ -295,14 +374,17 @@ fn difference(wanted: &Map<String, Value>, has: &Value, origin: &StreamOrigin) -
     if has_room(pending, origin) {
         return None;
     }
-    let (pending, needs) = (pending.unwrap_or(0), origin.batch.min(origin.in_flight));
+    let (pending, needs) = (
+        pending.unwrap_or(0),
+        origin.config.batch.as_u32().min(origin.in_flight),
+    );
     Some(match origin.in_flight {
         1 => format!("max_ack_pending is {pending}, but ordered delivery requires 1"),
         _ => format!("max_ack_pending is {pending}, below the batch size of {needs}"),
     })
 }
 
-fn bound(origin: &StreamOrigin, name: &str, has: &Value) -> Result<Bound, End> {
+fn bound(origin: &StreamOrigin, name: &str, has: &Value) -> Result<Bound, Disconnect> {
     let backoff = has.get("backoff").and_then(Value::as_array);
     let waits = backoff.into_iter().flatten().chain(has.get("ack_wait"));
     let waits = waits.filter_map(Value::as_u64).filter(|wait| *wait > 0);
@@ -311,7 +393,7 @@ fn bound(origin: &StreamOrigin, name: &str, has: &Value) -> Result<Bound, End> {
     if ack_wait < Duration::from_secs(1) {
         // We could not say often enough that we are still at it.
         let why = "the consumer's ack_wait and backoff intervals must be at least 1 s";
-        return Err(End::broken(Ended::Unfit, why));
+        return Err(reason::misconfigured(why));
     }
     let max_deliver = has.get("max_deliver").and_then(Value::as_u64);
     Ok(Bound {
@@ -329,7 +411,7 @@ pub(crate) async fn watch(
     stream: &str,
     filter: &Subject,
     after: Option<u64>,
-) -> Result<Bound, End> {
+) -> Result<Bound, Disconnect> {
     let mut config = json!({
         "ack_policy": "none",
         "filter_subject": filter.as_str(),
@@ -351,17 +433,13 @@ pub(crate) async fn watch(
         .await?;
     let has = self::config(&made).get("filter_subject");
     if has.and_then(Value::as_str) != Some(filter.as_str()) {
-        return Err(End::broken(
-            Ended::Unfit,
+        return Err(reason::misconfigured(
             "the server did not apply the key filter of the bucket watch",
         ));
     }
     let name = made.get("name").and_then(Value::as_str);
     let name = name.ok_or_else(|| {
-        End::new(
-            Ended::Unfit,
-            "the server created a consumer but returned no name for it",
-        )
+        reason::unavailable("the server created a consumer but returned no name for it")
     })?;
     Ok(Bound {
         stream: stream.into(),
@@ -374,10 +452,19 @@ pub(crate) async fn watch(
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::Time;
+
     use super::*;
 
     fn origin(change: impl FnOnce(&mut StreamOrigin)) -> StreamOrigin {
-        let mut origin = StreamOrigin::new("ORDERS", "weida");
+        let mut origin = StreamOrigin {
+            config: SourceConfig::default(),
+            stream: "ORDERS".into(),
+            filters: Vec::new(),
+            in_flight: 256,
+            exclusive: false,
+            consumer: ConsumerName::Configured("weida".to_owned()),
+        };
         change(&mut origin);
         origin
     }
@@ -441,9 +528,9 @@ mod tests {
         let has =
             json!({ "ack_policy": "explicit", "ack_wait": 30_000_000_000u64, "max_deliver": -1 });
         assert_eq!(differs(&origin(|_| {}), has.clone()), None);
-        let wait = origin(|it| it.ack_wait = Some(Duration::from_secs(60)));
+        let wait = origin(|origin| origin.config.ack_wait = Some(Time::new(60_000)));
         assert!(differs(&wait, has.clone()).unwrap().contains("ack_wait"));
-        let times = origin(|it| it.max_deliver = Some(20));
+        let times = origin(|origin| origin.config.max_deliver = Some(20));
         assert!(
             differs(&times, has.clone())
                 .unwrap()

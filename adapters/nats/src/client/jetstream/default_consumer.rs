@@ -13,12 +13,23 @@ use sha2::{Digest, Sha256};
 
 use super::api::{Api, ApiError, code};
 use super::consumer::filter_subjects;
-use crate::client::config::{DefaultConsumer, StreamReader};
 use crate::client::wire::Unsent;
 use crate::codec::{Subject, overlap};
+use crate::config::StreamReader;
 
 /// The most consumers of a stream that are examined.
 const MAX_LISTED: usize = 1 << 20;
+
+/// The facts that identify a route's default consumer among the consumers of its stream.
+#[derive(Debug, Clone)]
+pub(super) struct DefaultConsumer {
+    /// The start of the names of this gateway's consumers.
+    pub(super) prefix: String,
+    /// The route itself.
+    pub(super) reader: StreamReader,
+    /// The gateway's other routes that read the stream through a default consumer.
+    pub(super) others: Vec<StreamReader>,
+}
 
 /// Returns the description that a route gives its consumer.
 pub(super) fn description(reader: &StreamReader) -> String {
@@ -171,6 +182,18 @@ mod tests {
             ("reordered", &["a x", "b y"], &["b y", "a x"], "10"),
             ("both renamed", &["a x", "b y"], &["d y", "c x"], "10"),
             ("names swapped", &["a x", "b y"], &["b x", "a y"], "01"),
+            (
+                "digests of another release",
+                &["a p", "b q"],
+                &["b y", "a x"],
+                "10",
+            ),
+            (
+                "one digest for both",
+                &["a p", "b p"],
+                &["b x", "a x"],
+                "10",
+            ),
             ("one removed", &["a x", "b x"], &["b x"], "1"),
             ("copy added", &["b x"], &["a x", "b x"], "-0"),
             ("old name reused", &["a x"], &["a y", "b x"], "-0"),

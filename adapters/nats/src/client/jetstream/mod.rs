@@ -13,5 +13,5 @@ mod default_consumer;
 mod values;
 
 pub(crate) use api::{Api, ApiError, api_prefix, code, read_ack, read_answer};
-pub(crate) use consumer::{Bound, bind, consumer_state, watch};
+pub(crate) use consumer::{Bound, StreamOrigin, bind, consumer_state, watch};
 pub(crate) use values::{Value, last_value, message, message_from};

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::reader::{Incoming, Reader, to_map};
-use crate::client::config::Broker;
+use crate::client::Broker;
 use crate::codec::{Headers, QueueGroup, Subject};
 
 /// Refused subjects that are remembered for those who wait for an answer from there.
@@ -73,9 +73,9 @@ impl Line {
         Self(Arc::new(Inner {
             client,
             echo: echo.into(),
-            inboxes: format!("{}.", broker.inbox_prefix).into(),
+            inboxes: format!("{}.", broker.nats.inbox_prefix).into(),
             denials: Denials::default(),
-            answer_timeout: broker.answer_timeout,
+            answer_timeout: broker.nats.answer_timeout.get(),
             unanswered: AtomicUsize::new(0),
         }))
     }

@@ -45,7 +45,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn on_open(&mut self, open: &Open) {
         self.open_until = None;
         self.container_id = Some(open.container_id.clone());
-        if self.host.fabric.pressure().refuses_sessions() {
+        if self.host.cx.pressure().refuses_sessions() {
             return self.no_room("the gateway is low on memory; try again later");
         }
         let caller = self.caller.get_or_insert_with(Caller::anonymous).clone();
@@ -63,7 +63,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             foreign: (*open.container_id).into(),
             address: Some(self.from.to_string()),
         };
-        self.seen = Seen::new(&self.host.fabric.roster(), shown.clone());
+        self.seen = Seen::new(&self.host.cx.roster(), shown.clone());
         self.inlets = Some(Inlets::new(Sender {
             shown: Arc::new(shown),
             metrics: Arc::clone(&self.host.metrics),
@@ -72,12 +72,12 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     pub(super) fn refused(&self, why: Refusal) {
         let op = general::RefusedOp::Connect;
-        self.host.fabric.turned_away(&TurnedAway {
+        self.host.cx.turned_away(&TurnedAway {
             address: Some(self.from.to_string()),
             ..TurnedAway::new(&self.host.config.name, op, why.as_str())
         });
         let metrics = &self.host.metrics;
-        metrics.refused(RefusedOp::Connect, why).add(1);
+        metrics.refused(RefusedOp::Connect, why).inc();
     }
 
     /// The client may come again when there is room.

@@ -114,14 +114,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Counts that a link was refused, and tells whoever operates the process.
     pub(super) fn turned_away(&self, no: &No, address: Option<&str>) {
-        self.host.metrics.refused(no.op, no.why).add(1);
+        self.host.metrics.refused(no.op, no.why).inc();
         let op = match no.op {
             RefusedOp::Connect => general::RefusedOp::Connect,
             RefusedOp::Publish => general::RefusedOp::Publish,
             RefusedOp::Subscribe => general::RefusedOp::Subscribe,
         };
         let caller = self.caller.as_ref();
-        self.host.fabric.turned_away(&TurnedAway {
+        self.host.cx.turned_away(&TurnedAway {
             principal: caller.map(|it| it.principal.to_string()),
             foreign_id: self.container_id.as_deref().map(str::to_owned),
             address: Some(self.from.to_string()),

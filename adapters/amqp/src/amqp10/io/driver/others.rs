@@ -36,17 +36,17 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let questions = &self.host.questions;
         if brings == Brings::Answers || *to == *questions.address() {
             let is_orphan = !questions.answered(message);
-            self.host.metrics.reply_orphan.add(u64::from(is_orphan));
+            self.host.metrics.reply_orphan.inc_by(u64::from(is_orphan));
             let state = DeliveryState::Accepted;
             return self.connection.settle(link, &delivery, state);
         }
         let (host, caller) = (&self.host, self.caller.as_ref());
         let may = |to: &str| {
-            host.config.anonymous_relay
+            host.config.options.amqp.anonymous_relay
                 && caller.is_some_and(|it| host.grants.allow(it, to, Role::Sender))
         };
         let mut inlets = host.inlets.iter().enumerate();
-        let found = inlets.find(|(_, it)| bare(&it.config.address) == bare(&to));
+        let found = inlets.find(|(_, it)| bare(&it.config.table.address) == bare(&to));
         match (found.filter(|_| may(&to)), &mut self.inlets) {
             (Some((number, inlet)), Some(inlets)) => {
                 inlets.offer_to(link, (number, inlet), delivery, Instant::now());
@@ -55,8 +55,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let refused = host
                     .metrics
                     .refused(RefusedOp::Publish, Refusal::NotAuthorized);
-                refused.add(1);
-                host.fabric.turned_away(&TurnedAway {
+                refused.inc();
+                host.cx.turned_away(&TurnedAway {
                     principal: caller.map(|it| it.principal.to_string()),
                     address: Some(self.from.to_string()),
                     name: Some(to.into()),

@@ -41,7 +41,7 @@ impl Outs {
         }
         match connection.send_as(link, message, false, Some(tag.clone())) {
             Some(id) => {
-                host.metrics.sent.add(1);
+                host.metrics.sent.inc();
                 self.owed.insert((link, id), (outlet, owed));
             }
             // Its credit is gone meanwhile.

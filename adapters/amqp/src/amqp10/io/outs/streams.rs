@@ -130,7 +130,7 @@ impl Outs {
             owed,
             pieces,
             wants: connection.wants_part(link),
-            stalls: Box::pin(sleep(host.config.idle_timeout)),
+            stalls: Box::pin(sleep(host.config.options.amqp.idle_timeout.get())),
             said: None,
         };
         self.streams.0.insert(link, stream);
@@ -146,7 +146,7 @@ impl Outs {
                 Ok(Some(bytes)) => {
                     let then = Then::More;
                     connection.send_part(link, Part { bytes, then });
-                    let until = Instant::now() + host.config.idle_timeout;
+                    let until = Instant::now() + host.config.options.amqp.idle_timeout.get();
                     stream.stalls.as_mut().reset(until);
                     stream.wants = false;
                     self.streams.0.insert(link, stream);
@@ -154,7 +154,7 @@ impl Outs {
                 // In a frame of its own: only now is it known that the source does not break off.
                 Ok(None) => {
                     connection.send_part(link, Part::empty(Then::End));
-                    host.metrics.sent.add(1);
+                    host.metrics.sent.inc();
                     if stream.outlet.on_sent() {
                         stream.outlet.finish(stream.owed, SENT);
                     } else {

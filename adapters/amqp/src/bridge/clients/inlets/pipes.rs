@@ -75,9 +75,12 @@ impl Inlets {
         let Some(mut delivery) = connection.take_beginning(link) else {
             return;
         };
-        self.sender.metrics.received.add(1);
+        self.sender.metrics.received.inc();
         let mut bytes = std::mem::take(&mut delivery.message);
-        let Ok((unpacker, head)) = Unpacker::begin(&mut bytes, inlet.config.text_body) else {
+        let Ok((unpacker, head)) = Unpacker::begin(
+            &mut bytes,
+            inlet.config.table.body == crate::amqp10::config::Body::Text,
+        ) else {
             lane.source
                 .discard(bytes.len(), &Outcome::Dropped(DropCause::BadPayload));
             return self.settled.push_back(Settled {
@@ -134,7 +137,7 @@ impl Inlets {
         drop(state);
         if has_ended {
             let footers = u64::from(unpacker.has_footer());
-            self.sender.metrics.meta_left_out.add(footers);
+            self.sender.metrics.meta_left_out.inc_by(footers);
             self.pipes.close(link);
         }
     }

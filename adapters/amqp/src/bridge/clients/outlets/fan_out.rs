@@ -35,7 +35,7 @@ impl Outflow {
                     }
                     !receiver.is_closed()
                 });
-                metrics.copies_dropped.add(dropped as u64);
+                metrics.copies_dropped.inc_by(dropped as u64);
                 if let Owner::Route { id, .. } = owed.owner {
                     outcomes.push((id, Outcome::Fanned { copies, dropped }));
                 }

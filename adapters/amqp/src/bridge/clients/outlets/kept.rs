@@ -18,12 +18,12 @@ const RETRY: Duration = Duration::from_secs(1);
 impl Outflow {
     /// Gives messages of links that are over to those who read here, and dead ones to the route's rule. It has no end; dropped, what
     /// it had is still in the store.
-    pub(crate) async fn look_after(self: Arc<Self>, termini: Arc<Termini>) {
-        tokio::join!(self.inherit(&termini), self.dead_letter());
+    pub(crate) async fn look_after(self: Arc<Self>, listener: Arc<str>, termini: Arc<Termini>) {
+        tokio::join!(self.inherit(&listener, &termini), self.dead_letter());
     }
 
-    async fn inherit(&self, termini: &Arc<Termini>) {
-        let (listener, address) = (&self.config.listener, bare(&self.config.address));
+    async fn inherit(&self, listener: &str, termini: &Arc<Termini>) {
+        let address = bare(&self.config.address);
         loop {
             let mut left = termini.heirless(listener, address).await;
             loop {

@@ -6,7 +6,7 @@ use weida_bridge::{AckOn, Claim, DropCause, Envelope, Outcome, Refusal};
 
 use super::Sink;
 use crate::amqp091::{Channel, Properties};
-use crate::bridge::names::reserved_routing_keys;
+use crate::bridge::names::{TOPIC, reserved_routing_keys};
 use crate::bridge::queue::properties::{Spelling, cc_keys};
 
 /// A message that is ready to publish.
@@ -30,14 +30,21 @@ impl Sink {
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         let reserved = reserved_routing_keys(&self.config.exchange);
-        let routing_key = route
-            .destination_name(envelope, &reserved)
-            .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let routing_key = match &self.config.queue {
+            Some(queue) => queue.clone(),
+            None => route
+                .destination_name(envelope, &reserved)
+                .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?,
+        };
         let spelling = Spelling {
             persistent: self.config.persistent,
-            allow_cc: self.config.allow_cc,
+            allow_cc: self.allow_cc,
         };
         let (mut properties, left_out) = spelling.of_envelope(envelope, now);
+        let topic = envelope.topic.as_str();
+        if self.config.queue.is_some() && !topic.is_empty() {
+            properties.headers.push((TOPIC.into(), topic.into()));
+        }
         cc_keys(&properties)
             .try_for_each(|key| reserved.check(key, String::new))
             .map_err(|error| {
@@ -47,7 +54,7 @@ impl Sink {
                 )
             })?;
         if left_out > 0 {
-            self.metrics.meta_left_out.add(left_out);
+            self.metrics.meta_left_out.inc_by(left_out);
         }
         // The broker would not store a transient message.
         properties.persistent |= route.ack_on == AckOn::Stored;

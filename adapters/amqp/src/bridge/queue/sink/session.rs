@@ -24,6 +24,7 @@ use super::pacing::Pace;
 use crate::amqp091::{Answer, Channel, Confirmation, Delivered, Fault};
 use crate::bridge::queue::requests::Replies;
 use crate::bridge::queue::sleep_until_some;
+use crate::metrics::gauge_value;
 
 /// With this many unconfirmed messages the broker is busy, and the sink sleeps for one timer tick.
 /// Confirms and new messages then pass through the route in batches instead of one by one.
@@ -115,7 +116,8 @@ impl<'a> Session<'a> {
             Ok(()) => End::Stopped,
             Err(fault) => self.on_channel_end(fault).await,
         };
-        self.sink.metrics.in_flight.sub(self.confirms.len() as u64);
+        let unconfirmed = gauge_value(self.confirms.len());
+        self.sink.metrics.status.in_flight().dec_by(unconfirmed);
         let in_flight = self
             .confirms
             .iter()
@@ -144,10 +146,7 @@ impl<'a> Session<'a> {
                 return Err(fault.clone());
             }
             if !self.is_blocked && std::mem::take(&mut self.must_redeclare) {
-                let config = &self.sink.config;
-                let declared = config
-                    .topology
-                    .prepare_exchange(self.channel, &config.exchange);
+                let declared = self.sink.redeclare(self.channel);
                 stop.run_until_cancelled(declared).await.transpose()?;
             }
             if !self.is_blocked {
@@ -188,7 +187,7 @@ impl<'a> Session<'a> {
     fn room(&self) -> usize {
         let window = match self.sink.pacing.is_serial() {
             true => 1,
-            false => usize::from(self.sink.config.in_flight),
+            false => self.sink.config.in_flight,
         };
         match self.unsent.is_empty() {
             true => window.saturating_sub(self.confirms.len()),
@@ -227,10 +226,8 @@ impl<'a> Session<'a> {
                 Pace::AfterConfirms | Pace::Pipelined => self.send(&delivery, message),
             }
         }
-        self.sink
-            .metrics
-            .in_flight
-            .add((self.confirms.len() - before) as u64);
+        let sent = gauge_value(self.confirms.len() - before);
+        self.sink.metrics.status.in_flight().inc_by(sent);
     }
 
     fn send(&mut self, delivery: &Delivery, mut message: Message) {
@@ -257,7 +254,7 @@ impl<'a> Session<'a> {
             return self.fail(&published, outcome, reason.into());
         }
         if delivery.attempt > 0 {
-            self.sink.metrics.republished.add(1);
+            self.sink.metrics.republished.inc();
         }
         let Message {
             routing_key,
@@ -281,7 +278,7 @@ impl<'a> Session<'a> {
     }
 
     fn on_answer(&mut self, message: Published, answer: Result<Answer, Fault>) {
-        self.sink.metrics.in_flight.sub(1);
+        self.sink.metrics.status.in_flight().dec();
         let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
         if matches!(answer, Ok(Answer::Unroutable)) {
             // Returns are matched by ID and routing key, and senders may repeat an ID.
@@ -316,7 +313,7 @@ impl<'a> Session<'a> {
                 let reason = format!(
                     "exchange {exchange:?} has no queue for routing key {key:?} (basic.return)"
                 );
-                self.sink.metrics.unroutable.add(1);
+                self.sink.metrics.unroutable.inc();
                 self.sink.pacing.on_confirmed(key);
                 (Outcome::Dropped(DropCause::NoSubscriber), reason)
             }
@@ -357,7 +354,7 @@ impl<'a> Session<'a> {
         if message.correlation_id.is_some() {
             return;
         }
-        let mut outcome = match sink.stores && message.is_persistent {
+        let mut outcome = match sink.config.stored && message.is_persistent {
             true => Outcome::Stored,
             false => Outcome::Accepted,
         };
@@ -379,7 +376,9 @@ impl<'a> Session<'a> {
             .and_then(|replies| replies.take(reply.message, limit))
         {
             Some(result) => self.completed.push(result),
-            None => self.sink.metrics.reply_orphan.add(1),
+            None => {
+                self.sink.metrics.reply_orphan.inc();
+            }
         }
     }
 

@@ -29,6 +29,7 @@ use crate::amqp091::{Acks, Answer, Channel, Consumer, Delivered, Fault, Value};
 use crate::bridge::queue::properties::{Spelling, of_error};
 use crate::bridge::queue::sleep_until_some;
 use crate::bridge::stream::STREAM_OFFSET;
+use crate::metrics::gauge_value;
 
 /// How long a resumed source waits for in-flight messages before it consumes again.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -82,7 +83,7 @@ pub(super) struct Session<'a> {
     /// Replies being published. A request is acknowledged after its reply.
     replies: FuturesUnordered<BoxFuture<'static, (u64, AckAction)>>,
     /// This session's share of the `prefetch_used` gauge.
-    gauge: u64,
+    gauge: i64,
 }
 
 impl<'a> Session<'a> {
@@ -172,7 +173,10 @@ impl<'a> Session<'a> {
                 return Ok(Some(End::Stopped));
             }
             if !is_stopping && self.is_finished() {
-                self.source.metrics.nacked.add(self.to_requeue.len() as u64);
+                self.source
+                    .metrics
+                    .nacked
+                    .inc_by(self.to_requeue.len() as u64);
                 return Ok(Some(End::Released));
             }
             if is_late {
@@ -254,7 +258,7 @@ impl<'a> Session<'a> {
             self.source.position.on_finished(ack.tag);
         }
         if matches!(ack.outcome, Outcome::DeadLettered(_)) {
-            self.source.metrics.dead_lettered.add(1);
+            self.source.metrics.dead_lettered.inc();
         }
         let has_requesters = !self.requesters.is_empty();
         match has_requesters
@@ -292,7 +296,7 @@ impl<'a> Session<'a> {
             let published = publisher.insist("", &requester.reply_to, properties, payload);
             // A requester that is gone or has a full queue is no reason to repeat the request.
             if !matches!(timeout(limit, published).await, Ok(Ok(Answer::Confirmed))) {
-                metrics.reply_undeliverable.add(1);
+                metrics.reply_undeliverable.inc();
             }
             result
         }));
@@ -303,12 +307,12 @@ impl<'a> Session<'a> {
         for tag in self.rejected.drain(..) {
             self.channel.nack(tag, false).await?;
             self.unacked.gave_back(tag);
-            self.source.metrics.nacked.add(1);
+            self.source.metrics.nacked.inc();
         }
         while let Some(ack) = self.unacked.next() {
             self.channel.ack(ack.tag, ack.multiple).await?;
         }
-        self.set_gauge(self.unacked.len() as u64);
+        self.set_gauge(self.unacked.len());
         Ok(())
     }
 
@@ -330,17 +334,18 @@ impl<'a> Session<'a> {
         for tag in self.to_requeue.drain(..) {
             self.channel.nack(tag, true).await?;
             self.unacked.gave_back(tag);
-            self.source.metrics.nacked.add(1);
+            self.source.metrics.nacked.inc();
         }
-        self.set_gauge(self.unacked.len() as u64);
+        self.set_gauge(self.unacked.len());
         Ok(())
     }
 
-    fn set_gauge(&mut self, value: u64) {
-        let gauge = &self.source.metrics.prefetch_used;
-        gauge.add(value.saturating_sub(self.gauge));
-        gauge.sub(self.gauge.saturating_sub(value));
-        self.gauge = value;
+    fn set_gauge(&mut self, unsettled: usize) {
+        let change = gauge_value(unsettled) - self.gauge;
+        if change != 0 {
+            self.source.metrics.prefetch_used.inc_by(change);
+            self.gauge += change;
+        }
     }
 }
 

@@ -8,8 +8,9 @@ use weida_bridge::{Outcome, Reply};
 
 use crate::bridge::headers::to_reply;
 use crate::bridge::settle::of_service_error;
-use crate::client::{Answers, Line, Outgoing, Unsent};
+use crate::client::{Line, Outgoing, Unsent};
 use crate::codec::Subject;
+use crate::config::Answers;
 
 /// A requester waits for so long where its route does not say.
 const PATIENCE: Duration = Duration::from_secs(10);

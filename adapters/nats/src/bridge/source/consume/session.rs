@@ -15,15 +15,15 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tracing::{debug, info, warn};
 use weida_bridge::ConnectionState;
+use weida_net::Disconnect;
 
 use super::{Consumer, exhausted, unreadable};
 use crate::bridge::source::fetcher::{Fetcher, of_status};
 use crate::client::{
-    AckMode, Api, Bound, End, Incoming, Line, Outgoing, Reader, Seat, Unreadable, Wire, bind,
-    consumer_state,
+    Api, Bound, Incoming, Line, Outgoing, Reader, Seat, Unreadable, Wire, bind, consumer_state,
+    reason,
 };
 use crate::codec::Subject;
-use crate::metrics::Ended;
 use crate::state::{AckKind, ConsumerState, Pull, PullTerms, Recovery};
 
 /// The most messages or confirmations read in one turn.
@@ -92,9 +92,9 @@ impl<'a> Session<'a> {
         consumer: &'a mut Consumer,
         wire: &'a mut Wire,
         seat: &'a Seat,
-    ) -> Result<Self, End> {
+    ) -> Result<Self, Disconnect> {
         if !wire.facts.inbox {
-            return Err(End::NO_INBOX);
+            return Err(reason::NO_INBOX);
         }
         let (line, facts) = (wire.line.clone(), wire.facts.clone());
         let api = Api::new(line.clone(), consumer.domain.as_deref());
@@ -104,7 +104,7 @@ impl<'a> Session<'a> {
         consumer.set_name(&bound.name);
         let ack_inbox = line.new_inbox();
         let confirmations = line.subscribe(&format!("{ack_inbox}.*"), None).await;
-        let confirmations = confirmations.map_err(|_gone| End::LOST)?;
+        let confirmations = confirmations.map_err(|_gone| reason::LOST)?;
         seat.round_trip(wire).await?;
         if consumer.suspicion.is_raised(Instant::now(), bound.ack_wait) {
             for message in seat.attend(wire, unreadable::find(&api, &bound)).await? {
@@ -128,7 +128,7 @@ impl<'a> Session<'a> {
         Ok(Self {
             may_take_over: consumer.origin.exclusive || consumer.is_shared == Some(false),
             fetcher: Fetcher::new(&api, &bound)?,
-            advisories: advisories.map_err(|_gone| End::LOST)?,
+            advisories: advisories.map_err(|_gone| reason::LOST)?,
             consumer,
             wire,
             seat,
@@ -141,7 +141,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    pub(super) async fn run(mut self) -> Result<Infallible, End> {
+    pub(super) async fn run(mut self) -> Result<Infallible, Disconnect> {
         let mut phase = Phase::Idle { since: None };
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -149,7 +149,7 @@ impl<'a> Session<'a> {
         loop {
             if std::mem::take(&mut self.consumer.was_reset) {
                 let why = "the stream was recreated or has lost messages";
-                return Err(End::new(Ended::Unfit, why));
+                return Err(reason::unavailable(why));
             }
             let now = Instant::now();
             self.send_acks(now).await?;
@@ -161,7 +161,7 @@ impl<'a> Session<'a> {
                 if is_done || now >= until + RETURN_DELAY + LAST_ACKS {
                     // The server does not confirm a NAK, and closing at once could discard it.
                     let _answered: bool = self.line.round_trip(LAST_ACKS).await;
-                    return Err(End::SHUTDOWN);
+                    return Err(Disconnect::SHUTDOWN);
                 }
             }
             let wake_at = self.next_deadline(&phase, now);
@@ -173,7 +173,7 @@ impl<'a> Session<'a> {
                 heard = self.wire.watch.next() => {
                     self.fetcher.hear(self.seat.judge(&self.line, heard)?)?;
                 }
-                first = self.confirmations.next() => self.on_confirmations(first.ok_or(End::LOST)?),
+                first = self.confirmations.next() => self.on_confirmations(first.ok_or(reason::LOST)?),
                 () = consumer.source.acks(&mut consumer.acks) => consumer.take_acks(),
                 message = phase.next() => self.on_message(&mut phase, message).await?,
                 Some(advisory) = self.advisories.next() => {
@@ -220,7 +220,7 @@ impl<'a> Session<'a> {
     }
 
     /// Does the work of the current phase, and returns the next one.
-    async fn advance(&mut self, phase: Phase, now: Instant) -> Result<Phase, End> {
+    async fn advance(&mut self, phase: Phase, now: Instant) -> Result<Phase, Disconnect> {
         let consumer = &mut *self.consumer;
         let is_releasing =
             self.drain_until.is_some() || consumer.recalled || consumer.pending.has_returned();
@@ -285,7 +285,7 @@ impl<'a> Session<'a> {
         due.into_iter().flatten().chain(steps).min()
     }
 
-    fn on_timeout(&mut self, phase: &mut Phase) -> Result<(), End> {
+    fn on_timeout(&mut self, phase: &mut Phase) -> Result<(), Disconnect> {
         let now = Instant::now();
         for seq in self.consumer.pending.expire(now) {
             warn!(
@@ -296,18 +296,18 @@ impl<'a> Session<'a> {
         if let Phase::Pulling(pulling) = phase
             && pulling.pull.is_silent(now)
         {
-            return Err(End::new(Ended::Silent, "the consumer stopped responding"));
+            return Err(reason::silent("the consumer stopped responding"));
         }
         Ok(())
     }
 
-    async fn state(&mut self) -> Result<ConsumerState, End> {
+    async fn state(&mut self) -> Result<ConsumerState, Disconnect> {
         let (api, bound) = (self.api.clone(), self.bound.clone());
         Ok(self.request(consumer_state(&api, &bound)).await??)
     }
 
     /// Awaits a request while handling the server's notices.
-    async fn request<T>(&mut self, request: impl Future<Output = T>) -> Result<T, End> {
+    async fn request<T>(&mut self, request: impl Future<Output = T>) -> Result<T, Disconnect> {
         let mut request = pin!(request);
         loop {
             tokio::select! {
@@ -320,7 +320,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    async fn start_pulling(&mut self) -> Result<Box<Pulling>, End> {
+    async fn start_pulling(&mut self) -> Result<Box<Pulling>, Disconnect> {
         // The server may not know yet that the last connection is gone, and still serve its pull
         // requests. Subscribing to the same inbox receives those messages too.
         let inbox = self
@@ -341,14 +341,17 @@ impl<'a> Session<'a> {
         self.consumer.is_shared.get_or_insert(false);
         Ok(Box::new(Pulling {
             reader,
-            pull: Pull::new(PullTerms::new(self.consumer.origin.batch), Instant::now()),
+            pull: Pull::new(
+                PullTerms::new(self.consumer.origin.config.batch.as_u32()),
+                Instant::now(),
+            ),
             recovery,
             last_consumer_seq: None,
         }))
     }
 
     /// Has the server redeliver the missing messages now. It ignores sequences that are not pending.
-    async fn take_over(&mut self, state: &ConsumerState) -> Result<(), End> {
+    async fn take_over(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
         let last = state.last_stream_seq;
         let first = state.ack_floor.max(last.saturating_sub(MAX_TAKEOVER)) + 1;
         let missing = (first..=last).filter(|seq| !self.consumer.pending.contains(*seq));
@@ -375,7 +378,7 @@ impl<'a> Session<'a> {
     }
 
     /// Passes received messages to the route, and requests as many as there is room for.
-    async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), End> {
+    async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
         let mut limit = self.consumer.origin.in_flight;
         if self.consumer.source.is_suspended() {
             limit = 0;
@@ -413,13 +416,13 @@ impl<'a> Session<'a> {
         };
         while let Some(ask) = pulling.pull.next_ask(room, now) {
             let sent = self.fetcher.send(&self.line, ask).await;
-            sent.map_err(|_gone| End::LOST)?;
+            sent.map_err(|_gone| reason::LOST)?;
         }
         Ok(())
     }
 
     /// Reads messages that have reached `max_deliver` directly from the stream.
-    async fn fetch_exhausted(&mut self, limit: u32) -> Result<(), End> {
+    async fn fetch_exhausted(&mut self, limit: u32) -> Result<(), Disconnect> {
         if !self.consumer.exhausted.has_work(&self.bound) {
             return Ok(());
         }
@@ -438,7 +441,7 @@ impl<'a> Session<'a> {
                     .await?
                 {
                     Ok(Some(message)) => {
-                        self.seat.metrics.max_deliveries.add(1);
+                        self.seat.metrics.max_deliveries.inc();
                         self.consumer
                             .receive(message, Instant::now(), &self.seat.metrics);
                     }
@@ -459,7 +462,7 @@ impl<'a> Session<'a> {
         &mut self,
         phase: &mut Phase,
         message: Option<Result<Incoming, Unreadable>>,
-    ) -> Result<(), End> {
+    ) -> Result<(), Disconnect> {
         let (now, metrics) = (Instant::now(), &*self.seat.metrics);
         let Phase::Pulling(pulling) = phase else {
             match message {
@@ -491,7 +494,7 @@ impl<'a> Session<'a> {
             recovery,
             last_consumer_seq,
         } = &mut **pulling;
-        let first = message.ok_or(End::LOST)?;
+        let first = message.ok_or(reason::LOST)?;
         let more = std::iter::from_fn(|| reader.try_next()).take(ROUND);
         for message in std::iter::once(first).chain(more) {
             if let Ok(message) = &message
@@ -515,15 +518,11 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    async fn send_acks(&mut self, now: Instant) -> Result<(), End> {
-        let is_confirmed = self.consumer.origin.ack_mode == AckMode::Double;
+    async fn send_acks(&mut self, now: Instant) -> Result<(), Disconnect> {
         let deadline = now + self.line.answer_timeout();
         while let Some((seq, subject, kind)) = self.consumer.pending.next_ack(deadline) {
-            let reply = is_confirmed.then(|| format!("{}.{seq}", self.ack_inbox));
+            let reply = Some(format!("{}.{seq}", self.ack_inbox));
             send(&self.line, &subject, kind, reply).await?;
-            if !is_confirmed {
-                self.confirm(seq);
-            }
         }
         Ok(())
     }
@@ -547,15 +546,16 @@ impl<'a> Session<'a> {
     }
 
     fn confirm(&mut self, seq: u64) {
-        match self.consumer.pending.confirm(seq) {
-            Some(AckKind::Ack) => self.seat.metrics.acked.add(1),
-            Some(AckKind::Term) => self.seat.metrics.terminated.add(1),
-            Some(AckKind::Nak | AckKind::Progress) | None => {}
-        }
+        let counter = match self.consumer.pending.confirm(seq) {
+            Some(AckKind::Ack) => &self.seat.metrics.acked,
+            Some(AckKind::Term) => &self.seat.metrics.terminated,
+            Some(AckKind::Nak | AckKind::Progress) | None => return,
+        };
+        counter.inc();
     }
 
     /// Restarts the `ack_wait` of all held messages.
-    async fn send_progress(&mut self) -> Result<(), End> {
+    async fn send_progress(&mut self) -> Result<(), Disconnect> {
         self.consumer.exhausted.resume();
         let held = self.consumer.pending.held();
         let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
@@ -565,7 +565,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    async fn return_messages(&mut self) -> Result<(), End> {
+    async fn return_messages(&mut self) -> Result<(), Disconnect> {
         for message in self.consumer.pending.take_returned() {
             // The server would not redeliver it, and a NAK would only end its `ack_wait` early.
             if self
@@ -577,13 +577,18 @@ impl<'a> Session<'a> {
                 continue;
             }
             send(&self.line, &message.subject, AckKind::Nak, None).await?;
-            self.seat.metrics.nacked.add(1);
+            self.seat.metrics.nacked.inc();
         }
         Ok(())
     }
 }
 
-async fn send(line: &Line, to: &Subject, kind: AckKind, reply: Option<String>) -> Result<(), End> {
+async fn send(
+    line: &Line,
+    to: &Subject,
+    kind: AckKind,
+    reply: Option<String>,
+) -> Result<(), Disconnect> {
     let sent = line.say(to, kind.to_payload(), reply).await;
-    sent.map_err(|_gone| End::LOST)
+    sent.map_err(|_gone| reason::LOST)
 }

@@ -1,0 +1,277 @@
+//! The [`Adapter`] for AMQP 0-9-1 brokers.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use tracing::error;
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
+    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, MIB, format_size};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{Adapter, ComponentContext, NamedLoss};
+
+use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
+use super::connector::{Connector, ConnectorConfig};
+use super::ends::{ExchangeSink, QueueSource};
+use crate::broker::{self, BrokerHandle, Proof};
+use crate::{check, reserved_routing_keys};
+
+/// The largest message that RabbitMQ 3 accepts by default.
+const MAX_MESSAGE_BYTES: u64 = 128 * MIB;
+
+/// `[[broker]]` with `protocol = "amqp091"`.
+#[derive(Debug)]
+pub struct Amqp091Broker;
+
+impl Adapter for Amqp091Broker {
+    const PROTOCOL: &'static str = "amqp091";
+    const TITLE: &'static str = "AMQP 0-9-1";
+    const QUIET_CRATES: &'static [&'static str] = &["lapin"];
+    const SCHEMES: &'static [&'static str] = &["amqp", "amqps"];
+    const SYSTEM: &'static str = "rabbitmq";
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::AMQP091);
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = BrokerHandle;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (amqp, section) = (&mut instance.options.amqp, &instance.section);
+        let proof = match amqp.mechanism {
+            Mechanism::Plain | Mechanism::AmqPlain => Proof::Password,
+            Mechanism::External => Proof::Certificate,
+        };
+        broker::check(&instance.common, proof, section, out);
+        check::length(section, "amqp.connection_name", 1..=200, "E007", out);
+        amqp.connection_name
+            .get_or_insert_with(|| settings.name.to_string());
+        InstanceCaps::default()
+    }
+
+    fn source_exchange(_source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match sink.reply.is_some() || sink.reply_queue.is_some() {
+            true => Exchange::Request,
+            false => Exchange::Either,
+        }
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        if source.exchange.is_some() && source.queue.is_none() {
+            // The gateway's ID is not known before it runs. `build` completes the name.
+            source.queue = Some(own_queue("ID", cx.scope.route));
+        }
+        source.check(cx.section, out);
+        let mut caps = broker::source_caps(&cx.instance().name);
+        caps.namespace = Some(source.exchange.as_deref().unwrap_or_default().into());
+        caps.namespace_header = Some("amqp.exchange");
+        caps.filters = keys(source.bindings());
+        // Templates cannot capture from a key with `#` in the middle.
+        if caps
+            .filters
+            .iter()
+            .any(|key| key.trim_end_matches('#').contains('#'))
+        {
+            caps.filters.clear();
+        }
+        if let Some(queue) = &source.declare {
+            caps.is_temporary = source.exchange.is_some() && (queue.exclusive || queue.auto_delete);
+            if queue.dead_letter_exchange.is_some() {
+                caps.native_dead_letters = NativeDeadLetters::Yes;
+            }
+        }
+        if source.stream_offset.is_some() {
+            caps.acks = Support::No("a stream queue cannot requeue a message");
+            caps.redelivers = caps.acks;
+            caps.native_dead_letters = NativeDeadLetters::No;
+        }
+        caps
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        sink.check(cx.section, out);
+        let (exchange, mut losses) = (sink.exchange_name(), Vec::new());
+        if !sink.mandatory {
+            let detail = "the broker discards a message that reaches no queue";
+            losses.push(NamedLoss::new("not-mandatory", detail));
+        }
+        if !sink.persistent {
+            losses.push(broker::transient_loss());
+        }
+        SinkCaps {
+            template: sink.queue.clone().or_else(|| sink.topic.clone()),
+            template_key: if sink.queue.is_some() {
+                "queue"
+            } else {
+                "topic"
+            },
+            fixed_destination: sink.fixed_queue().is_some(),
+            reserved: reserved_routing_keys(exchange),
+            ack_only: sink.reply == Some(ReplyMode::None),
+            // A key without a binding may never get one, and waiting for it would stall the source.
+            unroutable: match exchange.is_empty() {
+                true => Unroutable::Retry,
+                false => Unroutable::DeadLetter,
+            },
+            namespace: Some(exchange.into()),
+            losses,
+            ..broker::sink_caps(&cx.instance().name, sink.stores())
+        }
+    }
+
+    fn subscriptions(
+        source: &SourceConfig,
+        _caps: &SourceCaps,
+        sink: &SinkConfig,
+    ) -> Option<Subscriptions> {
+        let (exchange, queue) = (sink.exchange_name(), source.queue_name());
+        let mut bindings = [source.bindings(), sink.bindings()].concat();
+        bindings.retain(|binding| *binding.exchange == *exchange && *binding.queue == *queue);
+        Some(Subscriptions {
+            filters: match exchange.is_empty() {
+                true => vec![queue.to_owned()],
+                false => keys(bindings),
+            },
+            may_read_more: !exchange.is_empty(),
+        })
+    }
+
+    fn receive_same(one: &SourceConfig, other: &SourceConfig) -> bool {
+        one.exchange.is_some()
+            && one.exchange == other.exchange
+            && one.queue != other.queue
+            && keys(one.bindings()) == keys(other.bindings())
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for spec in specs {
+            check_channels(spec, out);
+            for sink in &spec.sinks {
+                check::request_is_sent_once(&sink.spec, out);
+                if sink.spec.sets_on_unroutable && !sink.config.mandatory {
+                    out.warning(
+                        "W015",
+                        sink.spec.section.key("on_unroutable"),
+                        "`on_unroutable` has no effect, because the broker returns no messages",
+                        "remove `mandatory = false` from `to`, or remove `on_unroutable`",
+                    );
+                }
+            }
+            let sources = spec.sources.iter().map(|source| &source.spec);
+            for route in sources.chain(spec.sinks.iter().map(|sink| &sink.spec)) {
+                let size = route.route.max_message_bytes as u64;
+                if size > MAX_MESSAGE_BYTES {
+                    let (id, size) = (&route.route.id, format_size(size));
+                    out.error(
+                        "E007",
+                        route.section.value("max_message_bytes"),
+                        format!("route `{id}` allows {size}, but AMQP 0-9-1 ends allow 128MiB"),
+                        "set `max_message_bytes = \"128MiB\"` or less on this route",
+                    );
+                }
+            }
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(BrokerHandle, Task), ComponentError> {
+        let connector = Connector::new(connector_config(spec, cx.process.gateway_id), &cx)?;
+        let handle = BrokerHandle(Arc::clone(connector.metrics()));
+        let task = Task::new(|shutdown| async move {
+            Ok(connector.run(shutdown).await.inspect_err(|error| {
+                error!(code = "AMQ001", err = %error, "AMQP 0-9-1 connector stopped unexpectedly");
+            })?)
+        });
+        Ok((handle, task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        let mut config = connector_config(spec, "ID");
+        // The name of a default queue is not known here, so only its exchange is verified.
+        for (source, end) in config.sources.iter_mut().zip(&spec.sources) {
+            source.queue = end.section.text("queue").unwrap_or_default().into();
+        }
+        Box::pin(config.probe()).await
+    }
+}
+
+fn keys(bindings: Vec<super::Binding>) -> Vec<String> {
+    let keys = bindings
+        .into_iter()
+        .map(|binding| binding.routing_key.into());
+    keys.collect()
+}
+
+/// Returns the default queue of a route that subscribes to an exchange. Each gateway has its own,
+/// so that two of them do not split the messages.
+fn own_queue(gateway_id: impl Display, route: &str) -> String {
+    format!("weida-{gateway_id}.{route}")
+}
+
+fn connector_config(
+    spec: &ComponentSpec<Amqp091Broker>,
+    gateway_id: impl Display,
+) -> ConnectorConfig {
+    let (instance, sources, sinks) = (spec.instance(), spec.sources.iter(), spec.sinks.iter());
+    let sources = sources.map(|end| {
+        let mut config = end.config.clone();
+        if !end.section.has("queue") {
+            config.queue = Some(own_queue(&gateway_id, end.spec.route.id.as_str()));
+        }
+        QueueSource::from_config(end.spec.source_route(), &config)
+    });
+    let sinks = sinks.map(|end| {
+        ExchangeSink::from_config(end.spec.sink_route(), &end.config, end.spec.max_in_flight)
+    });
+    ConnectorConfig {
+        broker: Broker::from_instance(instance, instance.options.amqp.clone()),
+        sources: sources.collect(),
+        sinks: sinks.collect(),
+        drain_timeout: spec.settings.drain_timeout,
+    }
+}
+
+fn check_channels(spec: &ComponentSpec<Amqp091Broker>, out: &mut Diagnostics) {
+    let instance = spec.instance();
+    let needed = connector_config(spec, "ID").channels();
+    if let Some(limit) = instance
+        .options
+        .amqp
+        .channel_max
+        .filter(|max| max.get() < needed)
+    {
+        let (name, limit) = (&instance.name, limit.get());
+        out.error(
+            "E007",
+            instance.section.value("amqp.channel_max"),
+            format!("the routes of `{name}` need {needed} channels, but `channel_max` is {limit}"),
+            "remove `channel_max`; the default is enough for all routes",
+        );
+    }
+}

@@ -1,0 +1,383 @@
+//! Checks the `from` and `to` tables, and resolves them into what a route does at the broker.
+
+use weida_bridge::Route;
+use weida_bridge::config::{Diagnostics, Section};
+
+use super::config::{
+    Exchange, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
+};
+use super::topology::{Binding, Declared, Topology};
+use crate::{Durability, check};
+
+/// The length of a short string, which holds every name.
+const MAX_NAME: usize = 255;
+
+/// A route from a queue.
+#[derive(Debug, Clone)]
+pub struct QueueSource {
+    /// The route.
+    pub route: Route,
+    /// The queue. If it is empty, the broker names the first queue of `topology`.
+    pub queue: Box<str>,
+    /// What must exist at the broker.
+    pub topology: Topology,
+    /// See [`SourceConfig::prefetch`].
+    pub prefetch: u16,
+    /// See [`SourceConfig::stream_offset`].
+    pub stream_offset: Option<StreamOffset>,
+}
+
+impl QueueSource {
+    /// Creates a source with default settings for an existing queue.
+    #[must_use]
+    pub fn new(route: Route, queue: &str) -> Self {
+        let config = SourceConfig {
+            queue: Some(queue.to_owned()),
+            topology: Some(TopologyMode::Passive),
+            ..SourceConfig::default()
+        };
+        Self::from_config(route, &config)
+    }
+
+    /// Creates the source for a `from` table.
+    #[must_use]
+    pub fn from_config(route: Route, config: &SourceConfig) -> Self {
+        Self {
+            route,
+            queue: config.queue_name().into(),
+            topology: config.topology(),
+            prefetch: config.prefetch.as_u16(),
+            stream_offset: config.stream_offset,
+        }
+    }
+}
+
+/// A route to an exchange, or to a queue through the default exchange.
+#[derive(Debug, Clone)]
+pub struct ExchangeSink {
+    /// The route. Its template makes the routing key, unless `queue` is set.
+    pub route: Route,
+    /// The exchange. It is empty for the default exchange.
+    pub exchange: Box<str>,
+    /// The queue that receives all messages.
+    pub queue: Option<String>,
+    /// What must exist at the broker.
+    pub topology: Topology,
+    /// See [`SinkConfig::persistent`].
+    pub persistent: bool,
+    /// See [`SinkConfig::mandatory`].
+    pub mandatory: bool,
+    /// The most unconfirmed messages.
+    pub in_flight: usize,
+    /// Whether a confirmed persistent message is on stable storage.
+    pub stored: bool,
+    /// How replies return, on a request route.
+    pub reply: ReplyVia,
+}
+
+impl ExchangeSink {
+    /// Creates a sink with default settings for an existing exchange.
+    #[must_use]
+    pub fn new(route: Route, exchange: &str) -> Self {
+        let config = SinkConfig {
+            exchange: Some(exchange.to_owned()),
+            ..SinkConfig::default()
+        };
+        Self::from_config(route, &config, 256)
+    }
+
+    /// Creates the sink for a `to` table.
+    #[must_use]
+    pub fn from_config(route: Route, config: &SinkConfig, in_flight: usize) -> Self {
+        Self {
+            route,
+            exchange: config.exchange_name().into(),
+            queue: config.queue.clone(),
+            topology: config.topology(),
+            persistent: config.persistent,
+            mandatory: config.mandatory,
+            in_flight,
+            stored: config.stores(),
+            reply: match (&config.reply_queue, config.reply) {
+                (Some(queue), _) => ReplyVia::Queue(queue.as_str().into()),
+                (None, Some(ReplyMode::Direct) | None) => ReplyVia::Direct,
+                (None, Some(ReplyMode::Exclusive)) => ReplyVia::Exclusive,
+                (None, Some(ReplyMode::None)) => ReplyVia::None,
+            },
+        }
+    }
+}
+
+/// Where a sink receives replies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplyVia {
+    /// See [`ReplyMode::Direct`].
+    Direct,
+    /// See [`ReplyMode::Exclusive`].
+    Exclusive,
+    /// See [`SinkConfig::reply_queue`].
+    Queue(Box<str>),
+    /// See [`ReplyMode::None`].
+    None,
+}
+
+impl SourceConfig {
+    pub(super) fn queue_name(&self) -> &str {
+        self.queue.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn bindings(&self) -> Vec<Binding> {
+        let bind = |exchange| bindings(exchange, self.queue_name(), &self.topic);
+        self.exchange.as_deref().map(bind).unwrap_or_default()
+    }
+
+    pub(super) fn topology(&self) -> Topology {
+        let is_stream = self.stream_offset.is_some();
+        let mut queue = self.declare.clone().unwrap_or_default();
+        queue.name = self.queue_name().into();
+        if is_stream && self.declare.is_none() {
+            queue.kind = QueueKind::Stream;
+        }
+        let mode = self
+            .topology
+            .unwrap_or(match (&self.declare, &self.exchange) {
+                (Some(_), _) => TopologyMode::Declare,
+                (None, None) if is_stream => TopologyMode::Passive,
+                (None, _) => TopologyMode::IfMissing,
+            });
+        let declared = Declared {
+            exchanges: Vec::new(),
+            queues: vec![queue],
+            bindings: self.bindings(),
+        };
+        Topology::new(mode, declared)
+    }
+
+    pub(super) fn check(&self, section: &Section, out: &mut Diagnostics) {
+        for key in ["queue", "topic", "declare.dead_letter_exchange"] {
+            check::length(section, key, 0..=MAX_NAME, "E035", out);
+        }
+        check::length(section, "exchange", 1..=MAX_NAME, "E035", out);
+        check_mode(self.topology, &["declare", "exchange"], section, out);
+        check_wildcards(&self.topic, "topic", section, out);
+        let is_server_named =
+            self.queue.is_some() && matches!(self.topology(), Topology::Declare(_));
+        if self.exchange.is_none() && section.has("topic") {
+            out.error(
+                "E009",
+                section.key("topic"),
+                "`topic` holds binding keys, but there is no `exchange` to bind to",
+                "add `exchange = \"amq.topic\"` or the name of another exchange to `from`",
+            );
+        } else if self.queue_name().is_empty() && !is_server_named {
+            out.error(
+                "E009",
+                section.key("queue"),
+                "the source names no queue",
+                "set `queue = \"NAME\"` in `from`, or subscribe to an exchange with \
+                 `exchange = \"amq.topic\", topic = \"#\"`",
+            );
+        }
+    }
+}
+
+impl SinkConfig {
+    pub(super) fn exchange_name(&self) -> &str {
+        self.exchange.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the queue if all messages go to one through the default exchange.
+    pub(super) fn fixed_queue(&self) -> Option<&str> {
+        let name = self.queue.as_deref().or(self.topic.as_deref());
+        name.filter(|name| self.exchange_name().is_empty() && !name.contains('{'))
+    }
+
+    pub(super) fn bindings(&self) -> Vec<Binding> {
+        let bound = self.bind.iter();
+        let bound = bound.flat_map(|bind| bindings(self.exchange_name(), &bind.queue, &bind.key));
+        bound.collect()
+    }
+
+    pub(super) fn topology(&self) -> Topology {
+        let mode = self.topology.unwrap_or_else(|| match &self.queue {
+            _ if self.declare.is_some() || self.bind.is_some() => TopologyMode::Declare,
+            Some(_) => TopologyMode::IfMissing,
+            None => TopologyMode::Passive,
+        });
+        let properties = self.declare.clone().unwrap_or_default();
+        let mut declared = Declared::default();
+        if let Some(name) = self.fixed_queue() {
+            declared.queues.push(Queue {
+                kind: queue_kind(&properties).unwrap_or_default(),
+                durable: properties.durable,
+                auto_delete: properties.auto_delete,
+                arguments: properties.arguments,
+                ..Queue::new(name)
+            });
+        } else {
+            let name = self.exchange_name().into();
+            declared.exchanges.push(Exchange { name, ..properties });
+            declared.queues = Vec::from_iter(self.bind.iter().map(|bind| Queue::new(&bind.queue)));
+            declared.bindings = self.bindings();
+        }
+        Topology::new(mode, declared)
+    }
+
+    /// Returns whether a confirmed message is on stable storage.
+    pub(super) fn stores(&self) -> bool {
+        let is_stored = match (self.sink_durability, self.topology()) {
+            (Some(stated), _) => stated == Durability::Stored,
+            // Only a declaration proves the properties of a queue.
+            (None, Topology::Declare(declared)) => {
+                self.fixed_queue().is_some() && declared.queues.iter().all(Queue::stores)
+            }
+            (None, _) => false,
+        };
+        self.persistent && is_stored
+    }
+
+    pub(super) fn check(&self, section: &Section, out: &mut Diagnostics) {
+        for key in ["exchange", "declare.type", "bind.key"] {
+            check::length(section, key, 0..=MAX_NAME, "E035", out);
+        }
+        for key in ["queue", "reply_queue", "bind.queue"] {
+            check::length(section, key, 1..=MAX_NAME, "E035", out);
+        }
+        check_mode(self.topology, &["declare", "bind"], section, out);
+        if let Some(bind) = &self.bind {
+            check_wildcards(&bind.key, "bind.key", section, out);
+        }
+        if let Some((code, key, message, help)) = self.destination_error() {
+            out.error(code, section.key(key), message, help);
+        } else if let (Some(_), Some(properties)) = (self.fixed_queue(), &self.declare) {
+            section.reject(&["declare.alternate_exchange"], "a queue", out);
+            if let (None, Some(kind)) = (queue_kind(properties), &properties.kind) {
+                let message = format!("{kind:?} is not a queue type");
+                let help = "set `type` to \"classic\", \"quorum\" or \"stream\"";
+                out.error("E008", section.value("declare.type"), message, help);
+            }
+        }
+        if self.sink_durability == Some(Durability::Stored) && !self.persistent {
+            out.error(
+                "E041",
+                section.value("sink_durability"),
+                "the broker does not store a message that is not persistent",
+                "remove `persistent = false`, or remove `sink_durability`",
+            );
+        }
+        if self.reply.is_some() && self.reply_queue.is_some() {
+            let message = "`reply` and `reply_queue` both select how replies return";
+            out.error("E041", section.key("reply"), message, "remove `reply`");
+        }
+    }
+
+    /// Returns the code, key, message and help if the keys do not name one destination.
+    fn destination_error(&self) -> Option<(&'static str, &'static str, &'static str, String)> {
+        let (exchange, topic) = (self.exchange_name(), self.topic.as_deref());
+        let declares = self.topology().declared().is_some();
+        Some(match self.queue.as_deref() {
+            None if self.exchange.is_none() => (
+                "E009",
+                "exchange",
+                "the destination names no queue and no exchange",
+                match topic {
+                    Some(_) => "add `exchange = \"amq.topic\"` or another exchange to `to`",
+                    None => "add `queue = \"NAME\"` or `exchange = \"NAME\"` to `to`",
+                }
+                .to_owned(),
+            ),
+            Some(queue) if !exchange.is_empty() => (
+                "E031",
+                "queue",
+                "a route publishes either to a queue or to an exchange",
+                format!(
+                    "remove `exchange`, or replace `queue` with `bind = {{ queue = {queue:?} }}`"
+                ),
+            ),
+            Some(_) if topic.is_some() => (
+                "E045",
+                "topic",
+                "messages for a `queue` have its name as their routing key",
+                "remove this key; the header `x-weida-topic` carries the topic".to_owned(),
+            ),
+            Some(queue) if queue.contains(['{', '}']) => (
+                "E036",
+                "queue",
+                "`queue` is a fixed name and cannot have placeholders",
+                format!(
+                    "to choose among existing queues, replace `queue` with `exchange = \"\", \
+                     topic = {queue:?}`"
+                ),
+            ),
+            _ if exchange.is_empty() && self.bind.is_some() => (
+                "E031",
+                "bind",
+                "queues cannot be bound to the default exchange",
+                "remove `bind`".to_owned(),
+            ),
+            _ if exchange.is_empty() && declares && self.fixed_queue().is_none() => (
+                "E031",
+                "exchange",
+                "the gateway cannot declare a queue whose name depends on the message",
+                "replace `exchange` and the routing key with `queue = \"NAME\"`".to_owned(),
+            ),
+            _ => return None,
+        })
+    }
+}
+
+fn queue_kind(properties: &Exchange) -> Option<QueueKind> {
+    match properties.kind.as_deref() {
+        Some("classic") | None => Some(QueueKind::Classic),
+        Some("quorum") => Some(QueueKind::Quorum),
+        Some("stream") => Some(QueueKind::Stream),
+        Some(_) => None,
+    }
+}
+
+fn bindings(exchange: &str, queue: &str, keys: &[String]) -> Vec<Binding> {
+    let keys = keys
+        .iter()
+        .map(String::as_str)
+        .chain(keys.is_empty().then_some("#"));
+    keys.map(|key| Binding::new(exchange, queue, key)).collect()
+}
+
+/// Reports the `keys` that need a declaration if `mode` declares nothing.
+fn check_mode(mode: Option<TopologyMode>, keys: &[&str], section: &Section, out: &mut Diagnostics) {
+    if matches!(mode, Some(TopologyMode::Passive | TopologyMode::Off)) {
+        for key in keys.iter().filter(|key| section.has(key)) {
+            let message =
+                format!("`{key}` has no effect, because this `topology` declares nothing");
+            out.error("E041", section.key(key), message, "remove `topology`");
+        }
+    }
+}
+
+/// Warns of binding keys with the wildcards of MQTT or NATS, which AMQP takes literally.
+fn check_wildcards(keys: &[String], path: &str, section: &Section, out: &mut Diagnostics) {
+    for (index, key) in keys.iter().enumerate() {
+        if let Some(meant) = translate_wildcards(key) {
+            let message = format!(
+                "binding key {key:?} has another protocol's wildcards, and matches only that text"
+            );
+            let help =
+                format!("write {meant:?}: `.` separates words, `*` is one word, `#` is any number");
+            out.warning("W022", section.item(path, index), message, help);
+        }
+    }
+}
+
+/// Returns the binding key that an MQTT filter or a NATS subject with wildcards stands for.
+fn translate_wildcards(key: &str) -> Option<String> {
+    let is_wildcard = |word: &str| matches!(word, "+" | "#" | "*" | ">");
+    let has_levels = key.contains('/') && key.split('/').any(is_wildcard);
+    let words = key.split(|c| c == '.' || has_levels && c == '/');
+    let words = words.map(|word| match word {
+        "+" => "*",
+        ">" => "#",
+        word => word,
+    });
+    let meant = words.collect::<Vec<_>>().join(".");
+    (meant != key).then_some(meant)
+}

@@ -1,0 +1,71 @@
+//! The gateway's handle to a running listener.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use weida_bridge::Component;
+use weida_bridge::adapter::{
+    ClientSession, ComponentContext, ComponentError, PreparedReload, ReloadPlan,
+};
+use weida_bridge::config::Bind;
+use weida_bridge::roster::Load;
+use weida_net::ServerTls;
+
+use super::adapter::Amqp10Listener;
+use super::termini::Termini;
+
+/// The handle to a running listener. Any change except new certificates restarts it.
+#[derive(Debug)]
+pub struct ListenerHandle {
+    pub(super) name: Arc<str>,
+    pub(super) address: SocketAddr,
+    pub(super) tls: Option<ServerTls>,
+    pub(super) termini: Option<Arc<Termini>>,
+}
+
+impl Component<Amqp10Listener> for ListenerHandle {
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, Amqp10Listener>,
+        _cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        let (Some(tls), Some(files)) = (&self.tls, &plan.next.instance().common.tls) else {
+            return Ok(None);
+        };
+        let prepared = tls.prepare_reload(files)?;
+        Ok(Some(Box::new(move || prepared.commit())))
+    }
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        vec![(Arc::clone(&self.name), Bind::Ip(self.address))]
+    }
+
+    /// Returns the durable links.
+    fn sessions(&self) -> Vec<ClientSession> {
+        let links = self.termini.iter().flat_map(|termini| termini.links());
+        let own = links.filter(|link| *link.listener == *self.name);
+        let sessions = own.map(|link| ClientSession {
+            number: link.number,
+            listener: Some(link.listener.into()),
+            client_id: link.container_id.into(),
+            principal: link.principal.into(),
+            connected: link.is_attached,
+            load: Load {
+                filters: 1,
+                queued: usize::try_from(link.messages).unwrap_or(usize::MAX),
+                queued_bytes: usize::try_from(link.bytes).unwrap_or(usize::MAX),
+                ..Load::default()
+            },
+            ..ClientSession::default()
+        });
+        sessions.collect()
+    }
+
+    fn end_session(&self, number: u64, purge: bool) -> bool {
+        purge
+            && self
+                .termini
+                .iter()
+                .any(|termini| termini.end_one(number) > 0)
+    }
+}

@@ -1,0 +1,349 @@
+//! What the 0-9-1 and the 1.0 client have in common: addresses, the login and route capabilities.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weida_bridge::adapter::{
+    ComponentError, DeadLetterOverflow, GraphNode, Instance, NativeDeadLetters, SinkCaps,
+    SourceCaps,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
+use weida_bridge::{Adapter, Component, Level, NamedLoss, SessionRef};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
+
+use crate::AMQP;
+use crate::metrics::BrokerMetrics;
+
+/// The URLs of both protocol versions: `amqp://HOST[:5672][/VHOST]` and `amqps://HOST[:5671]`.
+pub const URLS: UrlSyntax = UrlSyntax {
+    plain_scheme: "amqp",
+    plain_port: 5672,
+    tls_scheme: "amqps",
+    tls_port: 5671,
+    has_path: true,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The shortest delay after a rejected login, so that the broker does not lock the account.
+const REJECTED_DELAY: Duration = Duration::from_secs(5);
+/// A broker may sync its disk before it confirms a message.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
+const BAD_LOGIN: &str = "the broker rejected the credentials";
+const BAD_VHOST: &str = "the broker denied access to the virtual host";
+
+/// A checked `[[broker]]` table. `O` is the `amqp` table of the protocol version.
+#[derive(Debug, Clone)]
+pub struct Broker<O> {
+    /// The broker's name.
+    pub name: Arc<str>,
+    /// Its parsed addresses. There is at least one.
+    pub urls: Vec<BrokerUrl>,
+    /// The keys that all brokers have.
+    pub common: BrokerConfig,
+    /// The file that the password is read from for each connection, so that it can be rotated.
+    pub password_file: Option<PathBuf>,
+    /// The `amqp` table.
+    pub amqp: O,
+}
+
+impl<O> Broker<O> {
+    /// Creates a broker with default settings.
+    #[must_use]
+    pub fn new(name: &str, url: BrokerUrl) -> Self
+    where
+        O: Default,
+    {
+        Self {
+            name: name.into(),
+            urls: vec![url],
+            common: BrokerConfig::default(),
+            password_file: None,
+            amqp: O::default(),
+        }
+    }
+
+    pub(crate) fn from_instance<A: Adapter<Role = BrokerConfig>>(
+        instance: &Instance<A>,
+        amqp: O,
+    ) -> Self {
+        let (section, urls) = (&instance.section, instance.common.url.iter());
+        let password_file = section.text("password_file");
+        Self {
+            name: Arc::clone(&instance.name),
+            urls: urls.filter_map(|url| URLS.parse(url).ok()).collect(),
+            common: instance.common.clone(),
+            password_file: password_file.map(|path| section.resolve_path(path)),
+            amqp,
+        }
+    }
+
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        let configured = self.common.connect_timeout;
+        configured.map_or(CONNECT_TIMEOUT, Time::get)
+    }
+
+    pub(crate) fn pool(&self) -> ServerPool {
+        ServerPool::new(self.urls.clone(), self.common.reconnect.into())
+    }
+
+    /// Returns the current password.
+    pub(crate) fn password(&self) -> Result<Option<Secret>, Disconnect> {
+        let Some(path) = &self.password_file else {
+            return Ok(self.common.password.clone());
+        };
+        let reason = "cannot read the password for the broker";
+        let password = read_password(path).map(Some);
+        password.map_err(|error| self.rejected(reason).with_detail(error))
+    }
+
+    pub(crate) fn bad_login(&self) -> Disconnect {
+        self.rejected(BAD_LOGIN)
+    }
+
+    pub(crate) fn bad_vhost(&self) -> Disconnect {
+        self.rejected(BAD_VHOST)
+    }
+
+    fn rejected(&self, reason: &'static str) -> Disconnect {
+        let delay = self.common.reconnect.max.get().max(REJECTED_DELAY);
+        let disconnect = Disconnect::new(DisconnectKind::Refused, reason);
+        disconnect.broken().with_retry(Retry::After(delay))
+    }
+
+    /// Returns the origin that messages from this broker carry.
+    pub(crate) fn session(&self) -> Arc<SessionRef> {
+        Arc::new(SessionRef {
+            adapter: "amqp",
+            listener: (*self.name).into(),
+            principal: None,
+            foreign: (*self.name).into(),
+            address: self.urls.first().map(ToString::to_string),
+        })
+    }
+
+    /// Returns the first connection that `connect` opens, or the last failure with advice.
+    pub(crate) async fn connect_any<'a, C, F>(
+        &'a self,
+        connect: impl Fn(&'a BrokerUrl) -> F,
+    ) -> Result<C, ComponentError>
+    where
+        F: Future<Output = Result<C, Disconnect>>,
+    {
+        let mut error = ComponentError::new("the broker has no address");
+        for url in &self.urls {
+            match Box::pin(connect(url)).await {
+                Ok(connection) => return Ok(connection),
+                Err(failure) => {
+                    let help = self.advice(url, &failure);
+                    error = ComponentError::new(format!("{url}: {failure}")).with_help(help);
+                }
+            }
+        }
+        Err(error)
+    }
+
+    fn advice(&self, url: &BrokerUrl, failure: &Disconnect) -> String {
+        let (user, vhost) = (self.common.username.as_deref(), vhost(url));
+        match (failure.reason, failure.kind) {
+            (BAD_LOGIN, _) if user.is_none_or(|user| user == "guest") && !url.is_loopback() => {
+                "set `username` and `password_env` to a user of the broker; RabbitMQ accepts \
+                 `guest` only from its own machine"
+                    .to_owned()
+            }
+            (BAD_LOGIN, _) => "set `username` and `password_env` to a user of the broker".into(),
+            (BAD_VHOST, _) => format!(
+                "correct the virtual host at the end of `url`, or run `rabbitmqctl add_vhost \
+                 '{vhost}'` and `rabbitmqctl set_permissions -p '{vhost}' {} '.*' '.*' '.*'`",
+                user.unwrap_or("guest")
+            ),
+            (_, DisconnectKind::Unreachable) => {
+                "start the broker, or correct the host and port in `url`".to_owned()
+            }
+            (_, DisconnectKind::Tls) => "check the files and `server_name` in `tls`".to_owned(),
+            _ => "check that the port in `url` serves this `protocol`, and that the URL starts \
+                  with amqps:// exactly if the port uses TLS"
+                .to_owned(),
+        }
+    }
+}
+
+/// Returns the virtual host of `url`. RabbitMQ reads a lone `/` as the empty name, which is never
+/// what the user means.
+pub(crate) fn vhost(url: &BrokerUrl) -> &str {
+    if url.path.is_empty() { "/" } else { &url.path }
+}
+
+/// Describes the error of a read if TLS caused it. With TLS 1.3, the first read after the
+/// handshake reports a rejected client certificate.
+pub(crate) fn tls_failure(error: &io::Error) -> Option<Disconnect> {
+    let is_tls = error.get_ref()?.is::<rustls::Error>();
+    is_tls.then(|| Disconnect::from_tls_error(error))
+}
+
+fn read_password(path: &Path) -> io::Result<Secret> {
+    // Container engines mount secrets as readable for everyone inside the container.
+    let forbidden = match path.starts_with("/run/secrets") {
+        true => 0o002,
+        false => 0o007,
+    };
+    if std::fs::metadata(path)?.permissions().mode() & forbidden != 0 {
+        let reason = "the password file is accessible to all users; restrict it with chmod o-rwx";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+    }
+    let content = Secret::new(std::fs::read_to_string(path)?);
+    let text = content.expose();
+    let line = text.strip_suffix('\n').unwrap_or(text);
+    Ok(Secret::new(line.strip_suffix('\r').unwrap_or(line)))
+}
+
+/// What a SASL mechanism sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proof {
+    Password,
+    Certificate,
+    Nothing,
+}
+
+/// Checks the addresses, the TLS files and the login of a broker.
+pub(crate) fn check(common: &BrokerConfig, proof: Proof, section: &Section, out: &mut Diagnostics) {
+    let urls = weida_net::check::broker(&URLS, common, proof == Proof::Password, section, out);
+    section.reject(&["tls.alpn"], "an AMQP broker", out);
+    let mut tls = common.tls.iter();
+    if proof == Proof::Certificate
+        && (!tls.any(|tls| tls.cert_file.is_some()) || urls.iter().any(|url| !url.tls))
+    {
+        out.error(
+            "E028",
+            section.value("amqp.mechanism"),
+            "`EXTERNAL` logs in with a client certificate, but the connection has none",
+            "start `url` with amqps://, and set `tls.cert_file` and `tls.key_file`",
+        );
+    }
+    match (proof, &common.username, section.has("password")) {
+        (Proof::Password, Some(user), false) => out.error(
+            "E009",
+            section.value("username"),
+            format!("user `{user}` has no password"),
+            "add `password_env = \"VARIABLE\"` or `password_file = \"PATH\"` to this broker",
+        ),
+        (Proof::Certificate, _, true) => out.warning(
+            "W015",
+            section.value("amqp.mechanism"),
+            "the password has no effect, because `EXTERNAL` logs in with the certificate",
+            "remove the password",
+        ),
+        (Proof::Nothing, None, true) | (Proof::Nothing, Some(_), _) => out.warning(
+            "W015",
+            section.key("amqp.mechanism"),
+            "the login has no effect, because the gateway connects as `ANONYMOUS`",
+            "set both `username` and a password, and leave out `amqp.mechanism`",
+        ),
+        _ => {}
+    }
+}
+
+/// What the broker's confirmation of a message means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Durability {
+    /// The broker has taken responsibility for the message.
+    Accepted,
+    /// The message is on stable storage.
+    Stored,
+}
+
+/// Describes a source that reads a queue of `broker`.
+pub(crate) fn source_caps(broker: &str) -> SourceCaps {
+    SourceCaps {
+        is_queue: true,
+        native_dead_letters: NativeDeadLetters::Unverified,
+        dead_letter_overflow: DeadLetterOverflow::Block,
+        node: GraphNode::Broker(broker.to_owned()),
+        until_connected: Some(NOT_CONNECTED),
+        ..SourceCaps::new(&AMQP)
+    }
+}
+
+/// Describes a sink at `broker`. `stores` is whether a confirmed message is on stable storage.
+pub(crate) fn sink_caps(broker: &str, stores: bool) -> SinkCaps {
+    let max_ack = match stores {
+        true => (
+            Level::Stored,
+            "a broker does not report what its consumers do",
+        ),
+        false => (
+            Level::Accepted,
+            "the gateway cannot see whether the broker's queues are durable; if they are, set \
+             `sink_durability = \"stored\"` in `to`",
+        ),
+    };
+    SinkCaps {
+        confirms: max_ack.0,
+        max_ack,
+        attempt_timeout: CONFIRM_TIMEOUT,
+        rejects_cycles: true,
+        node: GraphNode::Broker(broker.to_owned()),
+        until_connected: Some(NOT_CONNECTED),
+        ..SinkCaps::new(&AMQP)
+    }
+}
+
+/// Describes what a sink loses by sending messages that the broker does not write to disk.
+pub(crate) fn transient_loss() -> NamedLoss {
+    NamedLoss::new(
+        "transient",
+        "a restart of the broker loses the messages in its queues",
+    )
+}
+
+/// The handle to a running broker client. Any change restarts it.
+#[derive(Debug)]
+pub struct BrokerHandle(pub(crate) Arc<BrokerMetrics>);
+
+impl<A: Adapter> Component<A> for BrokerHandle {
+    fn refresh_metrics(&self) {
+        self.0.refresh(tokio::time::Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{Permissions, set_permissions};
+
+    use super::*;
+
+    #[test]
+    fn password_file_is_read_for_each_connection() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("secret");
+        let broker = Broker::<()> {
+            password_file: Some(path.clone()),
+            ..Broker::new("rabbit", URLS.parse("amqp://localhost").unwrap())
+        };
+        for (text, expected) in [("one\n", "one"), ("two\r\n", "two"), (" three", " three")] {
+            std::fs::write(&path, text).unwrap();
+            set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+            assert!(broker.password().unwrap_err().is_broken);
+            set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
+            assert_eq!(broker.password().unwrap().unwrap().expose(), expected);
+        }
+    }
+
+    #[test]
+    fn url_without_a_path_names_the_default_virtual_host() {
+        for (url, expected) in [
+            ("amqp://a", "/"),
+            ("amqp://a/", "/"),
+            ("amqp://a:7/%2f", "/"),
+            ("amqps://[::1]/orders%2Feu", "orders/eu"),
+        ] {
+            assert_eq!(vhost(&URLS.parse(url).unwrap()), expected);
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Checks of single keys that several tables share.
+
+use std::ops::RangeInclusive;
+
+use weida_bridge::DeliveryClass;
+use weida_bridge::adapter::RouteSpec;
+use weida_bridge::config::{Diagnostics, Section};
+
+/// Reports each string at `key` whose length in bytes is outside `bounds`.
+pub(crate) fn length(
+    section: &Section,
+    key: &str,
+    bounds: RangeInclusive<usize>,
+    code: &'static str,
+    out: &mut Diagnostics,
+) {
+    let (min, max) = (bounds.start(), bounds.end());
+    let texts = section.texts(key);
+    for text in texts.iter().filter(|text| !bounds.contains(&text.len())) {
+        let message = format!("`{key}` has {} bytes", text.len());
+        let help = format!("set `{key}` to a name of {min} to {max} bytes");
+        out.error(code, section.value(key), message, help);
+    }
+}
+
+/// Reports a route that would send a request to a broker more than once.
+pub(crate) fn request_is_sent_once(spec: &RouteSpec, out: &mut Diagnostics) {
+    let route = &spec.route;
+    if route.is_request && !spec.sink.ack_only && route.delivery == DeliveryClass::AtLeastOnce {
+        out.error(
+            "E038",
+            spec.section.key("idempotent"),
+            "requests to an AMQP broker are not retried",
+            "remove `idempotent` and `delivery` from this route",
+        );
+    }
+}

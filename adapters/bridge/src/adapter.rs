@@ -1,0 +1,193 @@
+//! The interface that every protocol implements.
+//!
+//! An [`Adapter`] describes one kind of `[[broker]]` or `[[listener]]`: its configuration, what its
+//! route ends can guarantee, and how to build it. A [`Component`] is the handle to a running one.
+//! `docs/writing-an-adapter.md` walks through a complete example.
+//!
+//! The gateway calls an adapter in this order:
+//!
+//! ```text
+//! load      check_instance -> source_caps, sink_caps -> validate
+//! start     build -> Task::open -> Task::run
+//! reload    load again -> plan_reload -+-> prepare_reload -> PreparedReload::commit
+//!                                      '-> build the successor, stop the task, run the successor
+//! shutdown  cancel the task's token, and wait for the task
+//! ```
+
+mod caps;
+mod component;
+mod context;
+mod erased;
+pub mod setup;
+mod spec;
+
+use std::future::{Future, ready};
+
+pub use self::caps::{
+    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, Rejections, SinkCaps,
+    SourceCaps, Streaming, Subscriptions, Support,
+};
+pub use self::component::{
+    ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,
+};
+pub use self::context::{ComponentContext, InheritedSocket, Process, SocketPool};
+pub use self::erased::{
+    AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
+};
+pub use self::spec::{
+    ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses, Role,
+    RoleKind, RouteEndSpec, RouteSpec,
+};
+use crate::config::{Config, Diagnostics};
+
+/// One kind of broker connection or listener.
+///
+/// A protocol with both roles has two adapters. The gateway's registry is the only place that
+/// names implementations.
+pub trait Adapter: Sized + Send + Sync + 'static {
+    /// The value of the `protocol` key.
+    const PROTOCOL: &'static str;
+    /// The protocol's name in diagnostics and in the reference, such as `AMQP 0-9-1`.
+    const TITLE: &'static str;
+    /// The URL schemes that select this adapter for a broker without a `protocol` key.
+    const SCHEMES: &'static [&'static str] = &[];
+    /// The value of the OpenTelemetry attribute `messaging.system`.
+    const SYSTEM: &'static str = Self::PROTOCOL;
+    /// The crates whose log events repeat the adapter's own, and are shown only at debug level.
+    const QUIET_CRATES: &'static [&'static str] = &[];
+    /// Whether one component serves all tables of this adapter. Otherwise each has its own.
+    const SHARED: bool = false;
+    /// A key that assigns a route end to this adapter, in place of `broker` or `listener`. Only
+    /// for a [shared](Self::SHARED) adapter.
+    const END_KEY: Option<&'static str> = None;
+    /// The optional keys of `[[acl]]` that this listener enforces, such as `client_id`.
+    const ACL_KEYS: &'static [&'static str] = &[];
+    /// The counters of this listener whose increase the gateway logs.
+    const WATCHED: &'static [WatchedCounter] = &[];
+    /// What the `init` and `bridge` commands need to offer this kind of broker.
+    const SETUP: Option<&'static setup::BrokerSetup> = None;
+
+    /// The keys that all brokers, or all listeners, have:
+    /// [`BrokerConfig`](crate::config::BrokerConfig) or
+    /// [`ListenerConfig`](crate::config::ListenerConfig).
+    type Role: Role;
+    /// The protocol's own keys in that table.
+    type Options: Config;
+    /// The protocol's keys in `route.from`.
+    type Source: Config;
+    /// The protocol's keys in `route.to`.
+    type Sink: Config;
+    /// The handle to a running component.
+    type Component: Component<Self>;
+
+    /// Checks one `[[broker]]` or `[[listener]]` table, and may fill in derived values.
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps;
+
+    /// Checks a pattern of an ACL rule against this listener's topic syntax.
+    ///
+    /// # Errors
+    /// Returns what is wrong with the pattern and how to write it.
+    fn check_acl_pattern(_pattern: &str) -> Result<(), ComponentError> {
+        Ok(())
+    }
+
+    /// Returns whether a source produces messages, requests, or either.
+    fn source_exchange(_source: &Self::Source, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::OneWay
+    }
+
+    /// Returns whether a sink accepts messages, requests, or either.
+    fn sink_exchange(_sink: &Self::Sink, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::OneWay
+    }
+
+    /// Checks a route's `from` table, may fill in derived values, and describes the source.
+    fn source_caps(
+        source: &mut Self::Source,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps;
+
+    /// Checks a route's `to` table, may fill in derived values, and describes the sink.
+    fn sink_caps(
+        sink: &mut Self::Sink,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps;
+
+    /// Returns the filters with which `source` receives what `sink` sends to the same
+    /// [`GraphNode`], or `None` if it receives none of it. Loop detection uses this.
+    fn subscriptions(
+        _source: &Self::Source,
+        caps: &SourceCaps,
+        _sink: &Self::Sink,
+    ) -> Option<Subscriptions> {
+        Some(Subscriptions::of(caps))
+    }
+
+    /// Returns whether two sources of one table each get their own copy of the same messages.
+    fn receive_same(_one: &Self::Source, _other: &Self::Source) -> bool {
+        false
+    }
+
+    /// Checks all components of this adapter together with their routes, and may fill in derived
+    /// values. A configuration that passes must not fail in [`build`](Self::build), except for
+    /// reasons outside the file such as a port in use.
+    fn validate(_specs: &mut [ComponentSpec<Self>], _out: &mut Diagnostics) {}
+
+    /// Returns whether a component works the same under both settings, so that it survives a
+    /// reload from one to the other.
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current == next
+    }
+
+    /// Returns the most memory, in bytes, that clients can make the component hold.
+    fn max_memory(_spec: &ComponentSpec<Self>) -> u64 {
+        0
+    }
+
+    /// Builds a component and takes its route ends from `cx`.
+    ///
+    /// This runs on a thread that may block on files. It must have no effect that outlives its
+    /// result, because a reload can still be rejected, and a predecessor may still be running.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or an address cannot be bound.
+    fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> impl Future<Output = Result<(Self::Component, Task), ComponentError>> + Send;
+
+    /// Connects to the broker and verifies what the routes need there, without changing anything.
+    ///
+    /// Returns one entry for the connection, followed by one for each queue, exchange or stream.
+    /// `check --connect` and `init` call this.
+    fn probe(_spec: &ComponentSpec<Self>) -> impl Future<Output = Vec<ProbeResult>> + Send {
+        ready(Vec::new())
+    }
+}
+
+/// The result of one step of [`Adapter::probe`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeResult {
+    /// The route that the step belongs to, or `None` for the connection itself.
+    pub route: Option<crate::RouteId>,
+    /// What was found, such as ``queue `orders` exists``, or the problem.
+    pub result: Result<String, ComponentError>,
+}
+
+/// A counter of events that are too frequent to log one by one. The gateway logs its first increase
+/// at once, and later ones at most once a minute.
+#[derive(Debug, Clone, Copy)]
+pub struct WatchedCounter {
+    /// The counter. It must have the label `listener`.
+    pub metric: crate::metrics::Metric,
+    /// Further labels that select the series to add up.
+    pub labels: &'static [(&'static str, &'static str)],
+    /// Writes the log line for a listener and an increase.
+    pub log: fn(&str, u64),
+}

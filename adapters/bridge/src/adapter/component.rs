@@ -1,0 +1,297 @@
+//! A running broker connection or listener.
+
+use std::collections::HashSet;
+use std::error::Error;
+use std::fmt;
+use std::future::{Future, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::{Adapter, ComponentContext, ComponentSpec};
+use crate::config::Bind;
+use crate::{BoxFuture, RouteId};
+
+/// The handle to a running broker connection or listener. Its [`Task`] does the I/O.
+///
+/// Every method has a default, and `()` is a component that restarts whenever it changes. No
+/// method except [`prepare_reload`](Self::prepare_reload) may block.
+pub trait Component<A: Adapter>: Send + Sync + 'static {
+    /// Decides how the component follows a reload.
+    ///
+    /// The gateway asks repeatedly, until no component renews another route. A restart renews all
+    /// routes of the component.
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
+        match plan.is_unchanged() {
+            true => Reload::InPlace,
+            false => Reload::Restart,
+        }
+    }
+
+    /// Prepares a reload in place, which includes reading certificates again.
+    ///
+    /// `cx` has the route ends of the next configuration. This runs on a thread that may block on
+    /// files. Dropping the result must change nothing.
+    ///
+    /// # Errors
+    /// An error rejects the whole reload.
+    fn prepare_reload(
+        &self,
+        _plan: &ReloadPlan<'_, A>,
+        _cx: ComponentContext,
+    ) -> impl Future<Output = Result<Option<Box<dyn PreparedReload>>, ComponentError>> + Send {
+        ready(Ok(None))
+    }
+
+    /// Tells the component that a reload removed it, before its task is stopped. `routes_moved` is
+    /// true if no removed route still delivers to it.
+    fn removed(&self, _routes_moved: bool) {}
+
+    /// Returns the name and the bound address of each listener, with the ports that the system chose.
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        Vec::new()
+    }
+
+    /// Returns the sessions that are not in [`ComponentContext::roster`].
+    fn sessions(&self) -> Vec<ClientSession> {
+        Vec::new()
+    }
+
+    /// Disconnects a session, and with `purge` also deletes it. Returns whether it exists.
+    fn end_session(&self, _number: u64, _purge: bool) -> bool {
+        false
+    }
+
+    /// Returns false while the component cannot write its sessions to the store.
+    fn is_persisting(&self) -> bool {
+        true
+    }
+
+    /// Returns the counts of events that need an operator's attention.
+    fn incidents(&self) -> Vec<Incident> {
+        Vec::new()
+    }
+
+    /// Updates the gauges that are computed on demand, before a scrape.
+    fn refresh_metrics(&self) {}
+}
+
+impl<A: Adapter> Component<A> for () {}
+
+/// How a component follows a reload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reload {
+    /// It keeps running, and applies any change through [`Component::prepare_reload`].
+    InPlace,
+    /// It is stopped and replaced.
+    Restart,
+}
+
+/// The change that a reload makes to one component.
+pub struct ReloadPlan<'a, A: Adapter> {
+    /// The active configuration.
+    pub current: &'a ComponentSpec<A>,
+    /// The next configuration.
+    pub next: &'a ComponentSpec<A>,
+    /// The routes whose handles must be taken again from the next context. A component adds the
+    /// routes for which it needs new handles.
+    pub renewed: &'a mut HashSet<RouteId>,
+}
+
+impl<A: Adapter> ReloadPlan<'_, A> {
+    /// Returns whether the configuration is the same and all route handles stay valid.
+    #[must_use]
+    pub fn is_unchanged(&self) -> bool {
+        self.current == self.next && !self.next.routes().any(|id| self.renewed.contains(id))
+    }
+}
+
+impl<A: Adapter> fmt::Debug for ReloadPlan<'_, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReloadPlan")
+            .field(&self.renewed)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The second phase of a reload in place. It cannot fail.
+pub trait PreparedReload: Send {
+    /// Runs after all components are prepared, and before the next routes become active.
+    fn before_routes(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+
+    /// Applies the change, after the next routes have become active.
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()>;
+}
+
+impl<F: FnOnce() + Send> PreparedReload for F {
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
+        self();
+        Box::pin(ready(()))
+    }
+}
+
+type Run =
+    Box<dyn FnOnce(CancellationToken) -> BoxFuture<'static, Result<(), ComponentError>> + Send>;
+
+/// The work of a component. Nothing happens until the gateway runs it.
+pub struct Task(BoxFuture<'static, Result<Run, ComponentError>>);
+
+impl Task {
+    /// Creates a task that serves until its token is cancelled, finishes what is in flight within
+    /// [`drain_timeout`](super::GatewaySettings::drain_timeout), and returns.
+    ///
+    /// A task that returns before it is cancelled ends the process.
+    pub fn new<F>(run: impl FnOnce(CancellationToken) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<(), ComponentError>> + Send + 'static,
+    {
+        let run: Run = Box::new(|shutdown| Box::pin(run(shutdown)));
+        Self(Box::pin(ready(Ok(run))))
+    }
+
+    /// Creates a task that first opens what its predecessor must release, such as a Unix socket.
+    ///
+    /// A failure ends the process at startup. After a reload, the gateway builds the component again
+    /// every minute.
+    pub fn after(
+        open: impl Future<Output = Result<Self, ComponentError>> + Send + 'static,
+    ) -> Self {
+        Self(Box::pin(async move { open.await?.0.await }))
+    }
+
+    /// Performs the opening step, if there is one.
+    ///
+    /// # Errors
+    /// Returns the error of that step.
+    pub async fn open(self) -> Result<Self, ComponentError> {
+        let run = self.0.await?;
+        Ok(Self(Box::pin(ready(Ok(run)))))
+    }
+
+    /// Runs the task to its end.
+    ///
+    /// # Errors
+    /// Returns the error with which the task ended.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the component without finishing what is in flight.
+    pub async fn run(self, shutdown: CancellationToken) -> Result<(), ComponentError> {
+        self.0.await?(shutdown).await
+    }
+}
+
+impl fmt::Debug for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").finish_non_exhaustive()
+    }
+}
+
+/// A failure of an adapter, in the form in which the operator sees it.
+///
+/// Any error type converts into it, so `?` works in adapters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ComponentError {
+    /// What failed.
+    pub message: String,
+    /// What the operator can do.
+    pub help: Option<String>,
+    /// The key that it concerns, such as `listener.devices.bind`.
+    pub key: Option<String>,
+    /// Whether a reload cannot make the change, and a restart can.
+    pub needs_restart: bool,
+}
+
+impl ComponentError {
+    /// Creates an error that says what failed.
+    pub fn new(message: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            help: None,
+            key: None,
+            needs_restart: false,
+        }
+    }
+
+    /// Creates the error for a change of `key` that needs a restart of the gateway.
+    pub fn needs_restart(key: impl Into<String>, reason: &str) -> Self {
+        let key = key.into();
+        Self {
+            needs_restart: true,
+            ..Self::new(format!("`{key}` changes only with a restart: {reason}"))
+                .with_help("restart the gateway, or undo the change")
+                .with_key(key)
+        }
+    }
+
+    /// Adds what the operator can do.
+    #[must_use]
+    pub fn with_help(mut self, help: impl Into<String>) -> Self {
+        self.help = Some(help.into());
+        self
+    }
+
+    /// Adds the key that the error concerns.
+    #[must_use]
+    pub fn with_key(mut self, key: impl Into<String>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+}
+
+impl<E: Error> From<E> for ComponentError {
+    fn from(error: E) -> Self {
+        let mut message = error.to_string();
+        for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+            let cause = cause.to_string();
+            // Some errors already include their cause.
+            if !message.contains(&cause) {
+                message = format!("{message}: {cause}");
+            }
+        }
+        Self::new(message)
+    }
+}
+
+impl fmt::Display for ComponentError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        self.help.iter().try_for_each(|help| write!(f, "; {help}"))
+    }
+}
+
+/// A kind of event that raises an alarm. The alarm clears ten minutes after `count` last changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Incident {
+    /// The alarm's code, such as `subscriber_queue_full`.
+    pub code: &'static str,
+    /// The name of the listener or broker.
+    pub subject: Arc<str>,
+    /// What happened, and what to do about it.
+    pub message: &'static str,
+    /// How often it has happened so far.
+    pub count: u64,
+}
+
+/// A client's session, as the admin API shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClientSession {
+    /// A number below 2^40 that identifies the session among those of its adapter.
+    pub number: u64,
+    /// The listener that the client last connected to.
+    pub listener: Option<String>,
+    /// The ID that the client sent. It is not authenticated.
+    pub client_id: String,
+    /// The authenticated principal, or `anonymous`.
+    pub principal: String,
+    /// The remote address.
+    pub address: Option<String>,
+    /// Whether the client is connected.
+    pub connected: bool,
+    /// The time since the client connected, and since it last sent data.
+    pub ages: Option<(Duration, Duration)>,
+    /// Its subscriptions and messages.
+    pub load: crate::roster::Load,
+}

@@ -1,0 +1,186 @@
+//! What the gateway provides to a component.
+
+use std::any::{Any, TypeId};
+use std::collections::HashMap;
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::net::UnixListener;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
+
+use weida_core::Filter;
+
+use crate::auth::Logins;
+use crate::metrics::MetricsScope;
+use crate::roster::Roster;
+use crate::status::BrokerStatus;
+use crate::{
+    Fabric, FabricError, GatewayId, Pressure, Refusal, RouteId, SinkHandle, SourceHandle, Store,
+    TurnedAway,
+};
+
+/// A socket that the service manager opened for a listener.
+#[derive(Debug)]
+pub enum InheritedSocket {
+    /// A listening TCP socket.
+    Tcp(TcpListener),
+    /// A listening Unix socket.
+    Unix(UnixListener),
+    /// A bound UDP socket.
+    Udp(UdpSocket),
+}
+
+/// The listening sockets of the process. They stay open while a reload replaces a component.
+pub trait SocketPool: Send + Sync + fmt::Debug {
+    /// Takes the socket that the service manager passed for `listener`.
+    fn inherited(&self, listener: &str) -> Option<InheritedSocket>;
+
+    /// Returns the TCP socket of `listener` for the configured `address`: a duplicate of its
+    /// predecessor's, an inherited one, or the result of `bind`.
+    ///
+    /// # Errors
+    /// Returns the error of `bind`.
+    fn tcp(
+        &self,
+        listener: &str,
+        address: &str,
+        bind: &mut dyn FnMut() -> io::Result<TcpListener>,
+    ) -> io::Result<TcpListener>;
+}
+
+/// A pool that keeps nothing.
+impl SocketPool for () {
+    fn inherited(&self, _listener: &str) -> Option<InheritedSocket> {
+        None
+    }
+
+    fn tcp(
+        &self,
+        _listener: &str,
+        _address: &str,
+        bind: &mut dyn FnMut() -> io::Result<TcpListener>,
+    ) -> io::Result<TcpListener> {
+        bind()
+    }
+}
+
+/// What all components of a gateway share, for the life of the process.
+#[derive(Default)]
+pub struct Process {
+    /// The ID that marks this gateway's messages and names its sessions at brokers.
+    pub gateway_id: GatewayId,
+    /// The store, unless it ends with the process.
+    pub store: Option<Arc<dyn Store>>,
+    /// The memory pressure.
+    pub pressure: Pressure,
+    /// The connected clients of listeners without a session table.
+    pub roster: Roster,
+    /// The values of [`ComponentContext::shared`].
+    pub shared: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
+}
+
+impl Process {
+    /// Returns the process's one value of type `T`, and creates it on first use.
+    #[must_use]
+    pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let mut values = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let value = values.entry(TypeId::of::<T>());
+        let value = Arc::clone(value.or_insert_with(|| Arc::new(T::default())));
+        value.downcast().expect("the key is the value's type")
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Process")
+            .field(&self.gateway_id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A component's access to the gateway, under one configuration. Clones are cheap.
+///
+/// Tests get one from `MemoryFabric::context`.
+#[derive(Debug, Clone)]
+pub struct ComponentContext {
+    /// The route ends of this configuration.
+    pub routes: Arc<dyn Fabric>,
+    /// What all components share.
+    pub process: Arc<Process>,
+    /// The listening sockets.
+    pub sockets: Arc<dyn SocketPool>,
+    /// The users of the listener's password files. They follow reloads. Not for shared adapters.
+    pub logins: Arc<dyn Logins>,
+    /// Creates metrics. It has no labels yet.
+    pub metrics: MetricsScope,
+    /// The state of the broker connection. It outlives a restart of the component.
+    pub status: BrokerStatus,
+}
+
+impl ComponentContext {
+    /// Creates a context with these routes, no store and no users.
+    #[must_use]
+    pub fn new(routes: Arc<dyn Fabric>) -> Self {
+        Self {
+            routes,
+            process: Arc::default(),
+            sockets: Arc::new(()),
+            logins: Arc::new(()),
+            metrics: MetricsScope::default(),
+            status: BrokerStatus::default(),
+        }
+    }
+
+    /// Returns a handle that feeds messages into a route.
+    ///
+    /// # Errors
+    /// Fails if the route does not exist.
+    pub fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+        self.routes.source(route)
+    }
+
+    /// Returns the handle that receives a route's messages.
+    ///
+    /// # Errors
+    /// Fails if the route does not exist, or if its sink was already taken.
+    pub fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        self.routes.sink(route)
+    }
+
+    /// See [`Fabric::is_wanted`].
+    #[must_use]
+    pub fn is_wanted(&self, route: &RouteId) -> bool {
+        self.routes.is_wanted(route)
+    }
+
+    /// See [`Fabric::want`].
+    ///
+    /// # Errors
+    /// Fails if the source accepts no more subscriptions.
+    pub fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+        self.routes.want(route, filters)
+    }
+
+    /// Records a rejected client operation so that it appears in the admin API.
+    pub fn turned_away(&self, rejected: &TurnedAway) {
+        self.routes.turned_away(rejected);
+    }
+
+    /// Returns the process's memory pressure.
+    #[must_use]
+    pub fn pressure(&self) -> Pressure {
+        self.process.pressure.clone()
+    }
+
+    /// Returns the registry of connected clients, for listeners without a session table.
+    #[must_use]
+    pub fn roster(&self) -> Roster {
+        self.process.roster.clone()
+    }
+
+    /// Returns state that several components of an adapter share, such as what it read from the
+    /// store. It outlives reloads.
+    #[must_use]
+    pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.process.shared()
+    }
+}

@@ -1,0 +1,232 @@
+//! What the `init` and `bridge` commands need to write a configuration for a broker.
+
+/// The description of a kind of broker, for the commands that generate a configuration.
+#[derive(Debug)]
+pub struct BrokerSetup {
+    /// The name of the first such broker in a generated file.
+    pub name: &'static str,
+    /// What users call it, such as `NATS server`.
+    pub product: &'static str,
+    /// An example of its URL, for help texts.
+    pub example: &'static str,
+    /// The URL schemes that the command line accepts. The first is the usual one.
+    pub schemes: &'static [UrlScheme],
+    /// Whether a URL can have a path, such as a virtual host.
+    pub has_path: bool,
+    /// Whether it accepts a user name and password.
+    pub has_login: bool,
+    /// How to recognize a broker on the default port of the first scheme.
+    pub greeting: Option<Greeting>,
+    /// Returns extra lines for `[[broker]]`, given whether routes read and write there.
+    pub broker_keys: fn(reads: bool, writes: bool) -> &'static str,
+    /// How to read from it.
+    pub source: EndSetup,
+    /// How to write to it.
+    pub sink: EndSetup,
+    /// How `init --broker` joins it to other brokers.
+    pub join: JoinSetup,
+    /// The gateway's listener for the same protocol, if `init` offers one.
+    pub listener: Option<ListenerSetup>,
+    /// Where to get the programs that the client commands run.
+    pub clients: &'static str,
+}
+
+/// A URL scheme on the command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UrlScheme {
+    /// The scheme as typed.
+    pub name: &'static str,
+    /// The scheme in the file.
+    pub written: &'static str,
+    /// The default port.
+    pub port: Option<u16>,
+    /// Whether it uses TLS.
+    pub tls: bool,
+}
+
+impl UrlScheme {
+    /// Describes a scheme without TLS.
+    #[must_use]
+    pub const fn plain(name: &'static str, port: u16) -> Self {
+        Self {
+            name,
+            written: name,
+            port: Some(port),
+            tls: false,
+        }
+    }
+
+    /// Describes a scheme with TLS.
+    #[must_use]
+    pub const fn tls(name: &'static str, port: u16) -> Self {
+        Self {
+            tls: true,
+            ..Self::plain(name, port)
+        }
+    }
+}
+
+/// The first bytes of a connection.
+#[derive(Debug, Clone, Copy)]
+pub struct Greeting {
+    /// What a client sends.
+    pub request: &'static [u8],
+    /// What the broker's response starts with.
+    pub response: &'static [u8],
+}
+
+/// One way to name a place at a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Field {
+    /// A topic filter of a source, or the topic template of a destination.
+    Topic,
+    /// A queue.
+    Queue,
+    /// An exchange.
+    Exchange,
+    /// A stream.
+    Stream,
+}
+
+/// Where a route reads or writes. Only [`Field::Topic`] may occur more than once.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Selection(pub Vec<(Field, String)>);
+
+impl Selection {
+    /// Returns the values of `field`.
+    pub fn all(&self, field: Field) -> impl Iterator<Item = &str> {
+        let entries = self.0.iter().filter(move |(name, _)| *name == field);
+        entries.map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the first value of `field`.
+    #[must_use]
+    pub fn get(&self, field: Field) -> Option<&str> {
+        self.all(field).next()
+    }
+
+    /// Sets `field` to `value` unless it has a value.
+    pub fn set_default(&mut self, field: Field, value: &str) {
+        if self.get(field).is_none() {
+            self.0.push((field, value.to_owned()));
+        }
+    }
+}
+
+/// How to write one end of a route.
+#[derive(Debug)]
+pub struct EndSetup {
+    /// The fields that it accepts, each with its key in `from` or `to`.
+    pub keys: &'static [(Field, &'static str)],
+    /// The fields of which it needs at least one. Empty if it needs none.
+    pub needs: &'static [Field],
+    /// Adds the values that the others imply.
+    pub complete: fn(&mut Selection),
+    /// What `init` asks, in order.
+    pub questions: &'static [Question],
+    /// Returns a shell command that publishes to this source, or subscribes at this destination.
+    pub client: fn(&ClientTarget<'_>) -> Option<String>,
+}
+
+/// A question of `init`.
+#[derive(Debug, Clone, Copy)]
+pub struct Question {
+    /// The field that a non-empty answer sets.
+    pub field: Field,
+    /// The question, with an example.
+    pub text: &'static str,
+    /// Whether a non-empty answer makes the remaining questions unnecessary.
+    pub is_final: bool,
+}
+
+impl Question {
+    /// Creates a question that the next one always follows.
+    #[must_use]
+    pub const fn new(field: Field, text: &'static str) -> Self {
+        Self {
+            field,
+            text,
+            is_final: false,
+        }
+    }
+}
+
+/// How `init --broker URL#VALUE` joins a broker to the others.
+#[derive(Debug)]
+pub struct JoinSetup {
+    /// The field that `VALUE` sets.
+    pub field: Field,
+    /// Its default. `None` if the URL must have a value.
+    pub default: Option<&'static str>,
+    /// Whether several routes can each read a copy of the same messages.
+    pub has_copies: bool,
+    /// The extra keys of `from`.
+    pub source_keys: &'static [&'static str],
+    /// Returns the extra keys of `to`, given `VALUE`. `None` if no route writes there.
+    pub sink_keys: Option<fn(&str) -> Vec<String>>,
+    /// The extra keys of `to` in the route from weida peers.
+    pub peer_keys: &'static [&'static str],
+}
+
+/// A listener that `init` can add.
+#[derive(Debug)]
+pub struct ListenerSetup {
+    /// The flag of `init` that adds it, without the dashes.
+    pub flag: &'static str,
+    /// Its port in a container. It differs from the port of a broker on the same machine.
+    pub port: u16,
+    /// A container image that has the programs of the client commands.
+    pub client_image: &'static str,
+}
+
+/// What a stock client needs to test one end of a route.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientTarget<'a> {
+    /// The host, without brackets.
+    pub host: &'a str,
+    /// The port.
+    pub port: u16,
+    /// Whether to use TLS.
+    pub tls: bool,
+    /// The URL, without a login.
+    pub url: &'a str,
+    /// The user name and the password, each as a shell word.
+    pub login: Option<(&'a str, &'a str)>,
+    /// Where the route reads or writes.
+    pub selection: &'a Selection,
+    /// The topic to publish, or the filter to subscribe to.
+    pub topic: &'a str,
+}
+
+impl ClientTarget<'_> {
+    /// The payload of a test message.
+    pub const PAYLOAD: &'static str = "21.5";
+
+    /// Formats the login with the client's two flags and a leading space. Empty without a login.
+    #[must_use]
+    pub fn login_flags(&self, user_flag: &str, password_flag: &str) -> String {
+        let flags = |(user, password)| format!(" {user_flag} {user} {password_flag} {password}");
+        self.login.map(flags).unwrap_or_default()
+    }
+}
+
+/// Quotes `text` as one word of a POSIX shell, if it needs quotes.
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "./-_:".contains(symbol);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Quotes `text` as a TOML string on one line.
+#[must_use]
+pub fn toml_string(text: &str) -> String {
+    let escape = |symbol: char| match symbol {
+        '"' | '\\' => format!("\\{symbol}"),
+        _ if symbol.is_control() => format!("\\u{:04X}", u32::from(symbol)),
+        _ => symbol.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}

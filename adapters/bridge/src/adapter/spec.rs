@@ -1,0 +1,363 @@
+//! The checked configuration that an adapter receives.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Adapter, SinkCaps, SourceCaps};
+use crate::auth::{AclRule, CredentialFile};
+use crate::config::{
+    Bind, BrokerConfig, Config, IdentitySettings, Limits, ListenerConfig, Section,
+};
+use crate::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use crate::{AckOn, DeliveryClass, Level, Route, RouteId};
+
+/// The kind of table that configures an adapter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum RoleKind {
+    /// `[[listener]]`.
+    Listener,
+    /// `[[broker]]`.
+    Broker,
+}
+
+impl RoleKind {
+    /// Returns the name of the table.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Listener => "listener",
+            Self::Broker => "broker",
+        }
+    }
+}
+
+/// The keys that all tables of one kind have.
+pub trait Role: Config {
+    /// The kind of table.
+    const KIND: RoleKind;
+}
+
+impl Role for BrokerConfig {
+    const KIND: RoleKind = RoleKind::Broker;
+}
+
+impl Role for ListenerConfig {
+    const KIND: RoleKind = RoleKind::Listener;
+}
+
+/// The settings of the whole process that adapters depend on.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct GatewaySettings {
+    /// `gateway.name`.
+    pub name: Arc<str>,
+    /// How long a task may take to return after its token is cancelled.
+    pub drain_timeout: Duration,
+    /// `[limits]`.
+    pub limits: Limits,
+    /// The memory of the machine or its control group, in bytes.
+    pub machine_memory: Option<u64>,
+    /// Whether the store outlives the process.
+    pub store_is_durable: bool,
+    /// Whether the store syncs its writes to disk.
+    pub store_syncs: bool,
+    /// The password files.
+    pub credentials: Vec<CredentialFile>,
+    /// `[identity]`.
+    pub identity: IdentitySettings,
+}
+
+/// One `[[broker]]` or `[[listener]]` table.
+pub struct Instance<A: Adapter> {
+    /// Its name.
+    pub name: Arc<str>,
+    /// The keys that all brokers, or all listeners, have.
+    pub common: A::Role,
+    /// The protocol's own keys.
+    pub options: A::Options,
+    /// The table as written, for diagnostics.
+    pub section: Section,
+}
+
+/// One component with everything that it serves.
+pub struct ComponentSpec<A: Adapter> {
+    /// Its tables: exactly one, unless the adapter is [shared](Adapter::SHARED).
+    pub instances: Vec<Instance<A>>,
+    /// The routes that it feeds, in file order.
+    pub sources: Vec<RouteEndSpec<A::Source>>,
+    /// The disabled routes that it would feed. What they have left at a broker is still theirs.
+    pub disabled_sources: Vec<RouteEndSpec<A::Source>>,
+    /// The routes that it delivers, in file order.
+    pub sinks: Vec<RouteEndSpec<A::Sink>>,
+    /// The ACL rules that apply to its listeners and can match their principals, in file order.
+    pub acl: Vec<AclRule>,
+    /// The settings of the process.
+    pub settings: Arc<GatewaySettings>,
+}
+
+impl<A: Adapter> ComponentSpec<A> {
+    /// Returns the component's table.
+    ///
+    /// # Panics
+    /// Panics for a shared adapter without any table.
+    #[must_use]
+    pub fn instance(&self) -> &Instance<A> {
+        &self.instances[0]
+    }
+
+    /// Returns the names of the routes that have an end at this component.
+    pub fn routes(&self) -> impl Iterator<Item = &RouteId> {
+        let sources = self.sources.iter().map(|source| &source.spec.route.id);
+        sources.chain(self.sinks.iter().map(|sink| &sink.spec.route.id))
+    }
+
+    /// Returns whether both are equal, apart from their routes.
+    #[must_use]
+    pub fn same_apart_from_routes(&self, other: &Self) -> bool {
+        self.instances == other.instances
+            && self.acl == other.acl
+            && A::same_settings(&self.settings, &other.settings)
+    }
+}
+
+/// One end of a route at a component.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RouteEndSpec<T> {
+    /// The name of the broker or listener. Empty for an end that uses [`Adapter::END_KEY`].
+    pub instance: Arc<str>,
+    /// The protocol's keys in `from` or `to`.
+    pub config: T,
+    /// That table as written, for diagnostics.
+    pub section: Section,
+    /// The route.
+    pub spec: Arc<RouteSpec>,
+}
+
+/// A route, with all defaults derived.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RouteSpec {
+    /// The settings that both ends need for each message.
+    pub route: Route,
+    /// The description of its source.
+    pub source: SourceCaps,
+    /// The description of its destination.
+    pub sink: SinkCaps,
+    /// A text that differs between routes with different `to` tables.
+    pub destination: String,
+    /// Whether the file sets `delivery = "at-most-once"`.
+    pub accepts_loss: bool,
+    /// Whether the file sets `max_message_bytes`.
+    pub sets_max_message_bytes: bool,
+    /// Whether the file sets `on_unroutable`.
+    pub sets_on_unroutable: bool,
+    /// What happens to a message without a subscriber.
+    pub on_unroutable: Unroutable,
+    /// What happens to a message when the route is full.
+    pub overflow: Overflow,
+    /// Where undeliverable messages go.
+    pub dead_letter: DeadLetterTarget,
+    /// Which messages keep their order.
+    pub ordering: Ordering,
+    /// The most messages at the destination at once.
+    pub max_in_flight: usize,
+    /// The most requests that wait for a reply.
+    pub max_pending_replies: usize,
+    /// The size of the route's buffer, in messages and bytes.
+    pub buffer: (usize, usize),
+    /// Whether a request may be retried.
+    pub idempotent: bool,
+    /// Whether another route runs between the same two nodes in the opposite direction.
+    pub is_two_way: bool,
+    /// Whether the route carries the dead letters of another route.
+    pub carries_dead_letters: bool,
+    /// The `[[route]]` table as written, for diagnostics.
+    pub section: Section,
+}
+
+impl RouteSpec {
+    /// Returns whether the source is acknowledged once the message is in the spool.
+    #[must_use]
+    pub fn is_acked_by_store(&self) -> bool {
+        let by_store = match self.route.ack_on {
+            AckOn::Stored => true,
+            AckOn::Accepted => !self.sink.peer_reports,
+            AckOn::Sent | AckOn::Receipt | AckOn::Processed | AckOn::Reply => false,
+        };
+        self.overflow == Overflow::Spill && by_store
+    }
+
+    /// Returns the route for a source that reads from a broker.
+    ///
+    /// If only the destination makes the route at-most-once, the broker still keeps each message
+    /// until the route has sent it.
+    #[must_use]
+    pub fn source_route(&self) -> Route {
+        let mut route = self.route.clone();
+        let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
+        if redelivers && !self.accepts_loss && !route.is_request {
+            route.delivery = DeliveryClass::AtLeastOnce;
+            if route.ack_on == AckOn::Sent {
+                route.ack_on = AckOn::Receipt;
+            }
+        }
+        route
+    }
+
+    /// Returns the route for the sink.
+    ///
+    /// If the spool provides `ack_on`, the sink is asked for its own confirmation instead, because
+    /// that deletes the message from the spool.
+    #[must_use]
+    pub fn sink_route(&self) -> Route {
+        let mut route = self.route.clone();
+        if self.is_acked_by_store() {
+            route.ack_on = match self.sink.confirms {
+                Level::Sent | Level::Receipt => AckOn::Receipt,
+                Level::Accepted => AckOn::Accepted,
+                Level::Stored | Level::Processed => AckOn::Stored,
+            };
+        }
+        route
+    }
+}
+
+/// The addresses of one listener of this gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListenerAddresses {
+    /// The listener's name.
+    pub name: Arc<str>,
+    /// Its protocol.
+    pub protocol: &'static str,
+    /// The addresses that it binds.
+    pub addresses: Vec<Bind>,
+}
+
+/// What is known of a route while one of its ends is checked.
+#[derive(Debug, Clone, Copy)]
+pub struct EndScope<'a> {
+    /// The route's name.
+    pub route: &'a str,
+    /// Whether the route carries requests. False until both ends have named their [`Exchange`](super::Exchange).
+    pub is_request: bool,
+    /// The route's source, while its destination is checked.
+    pub source: Option<&'a SourceCaps>,
+    /// All listeners of the gateway.
+    pub listeners: &'a [ListenerAddresses],
+    /// The settings of the process.
+    pub settings: &'a GatewaySettings,
+}
+
+impl EndScope<'_> {
+    /// Returns the name of the gateway's own listener that a connection to `host` and `port` reaches.
+    #[must_use]
+    pub fn own_listener(&self, protocol: &str, host: &str, port: u16) -> Option<&str> {
+        let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
+        let is_local = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
+        let is_reached = |bind: &Bind| {
+            bind.ip().is_some_and(|bound| {
+                let accepts_local = bound.ip().is_loopback() || bound.ip().is_unspecified();
+                bound.port() == port && (Some(bound.ip()) == ip || is_local && accepts_local)
+            })
+        };
+        let mut listeners = self.listeners.iter();
+        let found = listeners.find(|listener| {
+            listener.protocol == protocol && listener.addresses.iter().any(is_reached)
+        });
+        found.map(|listener| &*listener.name)
+    }
+}
+
+/// The context in which a route end is checked.
+pub struct EndContext<'a, A: Adapter> {
+    /// The table that the end names, or all tables of the adapter if it uses [`Adapter::END_KEY`].
+    pub instances: Vec<&'a Instance<A>>,
+    /// The `from` or `to` table as written, for diagnostics.
+    pub section: &'a Section,
+    /// What is known of the route.
+    pub scope: EndScope<'a>,
+}
+
+impl<'a, A: Adapter> EndContext<'a, A> {
+    /// Returns the table that the end names.
+    ///
+    /// # Panics
+    /// Panics for an end that uses [`Adapter::END_KEY`] if the adapter has no table.
+    #[must_use]
+    pub fn instance(&self) -> &'a Instance<A> {
+        self.instances[0]
+    }
+}
+
+// Derived implementations would require these traits of `A` itself.
+
+impl<A: Adapter> Clone for Instance<A> {
+    fn clone(&self) -> Self {
+        Self {
+            name: Arc::clone(&self.name),
+            common: self.common.clone(),
+            options: self.options.clone(),
+            section: self.section.clone(),
+        }
+    }
+}
+
+impl<A: Adapter> PartialEq for Instance<A> {
+    fn eq(&self, other: &Self) -> bool {
+        // A secret compares by value, but adapters read its file again for each connection.
+        let same_file = |key| self.section.text(key) == other.section.text(key);
+        let keys = self.section.keys().chain(other.section.keys());
+        self.name == other.name
+            && self.common == other.common
+            && self.options == other.options
+            && keys.filter(|key| key.ends_with("_file")).all(same_file)
+    }
+}
+
+impl<A: Adapter> Clone for ComponentSpec<A> {
+    fn clone(&self) -> Self {
+        Self {
+            instances: self.instances.clone(),
+            sources: self.sources.clone(),
+            disabled_sources: self.disabled_sources.clone(),
+            sinks: self.sinks.clone(),
+            acl: self.acl.clone(),
+            settings: Arc::clone(&self.settings),
+        }
+    }
+}
+
+impl<A: Adapter> PartialEq for ComponentSpec<A> {
+    fn eq(&self, other: &Self) -> bool {
+        self.same_apart_from_routes(other)
+            && self.sources == other.sources
+            && self.sinks == other.sinks
+    }
+}
+
+impl<A: Adapter> fmt::Debug for Instance<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_tuple("Instance");
+        fields
+            .field(&self.name)
+            .field(&self.common)
+            .field(&self.options)
+            .finish()
+    }
+}
+
+impl<A: Adapter> fmt::Debug for ComponentSpec<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ComponentSpec")
+            .field(&self.instances)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<A: Adapter> fmt::Debug for EndContext<'_, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("EndContext")
+            .field(&self.scope.route)
+            .finish_non_exhaustive()
+    }
+}

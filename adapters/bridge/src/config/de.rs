@@ -1,0 +1,458 @@
+//! A serde deserializer over the positioned tree.
+//!
+//! Serde stops at the first error. The [`Reader`](super::Reader) therefore marks the offending
+//! node as dropped and deserializes again, until the rest of the table is valid.
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+
+use serde::de::{self, DeserializeSeed, IntoDeserializer as _, Visitor};
+
+use super::tree::{Entry, Node, Table, Value, join};
+use super::values::{FILE_PATH, ONE_OR_MANY, SECRET};
+use super::{Context, Diagnostics, Location, secret};
+
+/// Separates the parts of an [`invalid`] error, since serde passes errors on as text.
+const SEPARATOR: char = '\u{1f}';
+
+/// Creates the error of a custom `Deserialize` implementation, with a code and a help text.
+///
+/// `$KEY` in `message` and `help` is replaced with the name of the key. An empty `help` is
+/// replaced with the key's description.
+pub fn invalid<E: de::Error>(
+    code: &'static str,
+    message: impl fmt::Display,
+    help: impl fmt::Display,
+) -> E {
+    E::custom(format_args!("{message}{SEPARATOR}{code}{SEPARATOR}{help}"))
+}
+
+/// The identity of a node or table, which is its address in the immutable tree.
+pub(super) fn id<T>(item: &T) -> usize {
+    std::ptr::from_ref(item).addr()
+}
+
+/// What deserialization has learned about a table and those nested in it.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// Nodes that had an error and are skipped.
+    pub(super) dropped: HashSet<usize>,
+    /// Nodes that are the `_env` or `_file` form of a secret.
+    pub(super) secrets: HashSet<usize>,
+    /// The field names of the structs that each table was read into.
+    pub(super) fields: HashMap<usize, Vec<&'static str>>,
+    pub(super) diagnostics: Diagnostics,
+}
+
+impl Progress {
+    fn is_dropped(&self, node: &Node) -> bool {
+        let items = node.items();
+        self.dropped.contains(&id(node))
+            || (!items.is_empty() && items.iter().all(|item| self.dropped.contains(&id(item))))
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Problem {
+    /// The value has another type than the one described.
+    Type(String),
+    /// The string is none of these variants.
+    Variant(&'static [&'static str]),
+    /// The table lacks this key.
+    Missing(&'static str),
+    /// The error of a `Deserialize` implementation.
+    Custom {
+        code: String,
+        message: String,
+        help: String,
+    },
+    /// The problem is reported elsewhere.
+    Reported,
+}
+
+/// The node that caused an error.
+pub(super) struct Culprit {
+    pub(super) id: usize,
+    pub(super) value: Value,
+    pub(super) location: Location,
+    /// The keys that lead to the node from the table being read.
+    pub(super) keys: Vec<String>,
+    pub(super) is_item: bool,
+}
+
+pub(super) struct Error {
+    pub(super) problem: Problem,
+    pub(super) culprit: Option<Box<Culprit>>,
+}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        Self {
+            problem,
+            culprit: None,
+        }
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.problem.fmt(f)
+    }
+}
+
+/// Lets an error survive when a `Deserialize` implementation passes it on with `custom`.
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.problem {
+            Problem::Custom {
+                code,
+                message,
+                help,
+            } => {
+                write!(f, "{message}{SEPARATOR}{code}{SEPARATOR}{help}")
+            }
+            Problem::Type(expected) => write!(f, "expected {expected}"),
+            Problem::Variant(variants) => write!(f, "expected one of {}", variants.join(", ")),
+            Problem::Missing(key) => write!(f, "`{key}` is missing"),
+            Problem::Reported => f.write_str("invalid value"),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl de::Error for Error {
+    fn custom<T: fmt::Display>(text: T) -> Self {
+        let text = text.to_string();
+        let mut parts = text.splitn(3, SEPARATOR).map(str::to_owned);
+        let mut part = || parts.next().unwrap_or_default();
+        Problem::Custom {
+            message: part(),
+            code: part(),
+            help: part(),
+        }
+        .into()
+    }
+
+    fn invalid_type(_: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
+        Problem::Type(expected.to_string()).into()
+    }
+
+    fn unknown_variant(_: &str, variants: &'static [&'static str]) -> Self {
+        Problem::Variant(variants).into()
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        Problem::Missing(field).into()
+    }
+}
+
+/// Deserializes one node.
+#[derive(Clone, Copy)]
+pub(super) struct NodeDeserializer<'a> {
+    pub(super) node: &'a Node,
+    /// The dotted path of the table or key.
+    pub(super) path: &'a str,
+    /// The table that contains the node, its path, and the field that the node is read into.
+    pub(super) parent: Option<(&'a Table, &'a str, &'a str)>,
+    pub(super) context: &'a Context,
+    pub(super) progress: &'a RefCell<Progress>,
+}
+
+impl<'a> NodeDeserializer<'a> {
+    /// Returns the text of an environment override, which takes the type that is asked for.
+    fn override_text(self) -> Option<&'a str> {
+        self.node.text().filter(|_| self.node.origin.is_env())
+    }
+
+    fn text(self) -> Result<&'a str, Error> {
+        self.node.text().ok_or_else(|| expected("a string"))
+    }
+
+    /// Attributes an error to this node, unless a nested node caused it.
+    fn blame(self, mut error: Error, is_item: bool) -> Error {
+        error.culprit.get_or_insert_with(|| {
+            Box::new(Culprit {
+                id: id(self.node),
+                value: self.node.value.clone(),
+                location: Location::new(&self.node.origin, self.path.to_owned()),
+                keys: Vec::new(),
+                is_item,
+            })
+        });
+        error
+    }
+
+    fn visit_items<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let Some(text) = self.override_text() else {
+            return visitor.visit_seq(Items {
+                array: self,
+                items: self.node.items().iter(),
+            });
+        };
+        let texts = text
+            .split(',')
+            .map(str::trim)
+            .filter(|text| !text.is_empty());
+        let node = |text: &str| Node {
+            value: Value::Text(text.to_owned()),
+            ..self.node.clone()
+        };
+        let items: Vec<Node> = texts.map(node).collect();
+        // The items are temporary, so an error is attributed to the override as a whole.
+        let result = visitor.visit_seq(Items {
+            array: self,
+            items: items.iter(),
+        });
+        result.map_err(|error| error.problem.into())
+    }
+
+    fn visit_entries<'de, V: Visitor<'de>>(
+        self,
+        fields: Option<&'static [&'static str]>,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let table: &Table = self.node.table().ok_or_else(|| expected("a table"))?;
+        let mut progress = self.progress.borrow_mut();
+        if let Some(fields) = fields {
+            let known = progress.fields.entry(id(table)).or_default();
+            let new: Vec<_> = fields
+                .iter()
+                .filter(|field| !known.contains(field))
+                .collect();
+            known.extend(new);
+        }
+        let field_of = |entry: &'a Entry| {
+            let key = entry.key.as_str();
+            let Some(fields) = fields.filter(|fields| !fields.contains(&key)) else {
+                return Some((key, entry));
+            };
+            // The key may be a form of a secret. Only the first form is passed to the visitor.
+            let field = key
+                .strip_suffix("_env")
+                .or_else(|| key.strip_suffix("_file"))?;
+            let is_first = || {
+                table
+                    .secret_forms(field)
+                    .first()
+                    .is_some_and(|first| first.key == key)
+            };
+            (fields.contains(&field) && is_first()).then_some((field, entry))
+        };
+        let entries = table
+            .entries
+            .iter()
+            .filter(|entry| !progress.is_dropped(&entry.node));
+        let entries = entries.filter_map(field_of).collect::<Vec<_>>().into_iter();
+        drop(progress);
+        visitor.visit_map(Entries {
+            outer: self,
+            table,
+            entries,
+            current: None,
+        })
+    }
+}
+
+fn expected(description: &str) -> Error {
+    Problem::Type(description.to_owned()).into()
+}
+
+macro_rules! forward {
+    ($target:ident: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.$target(visitor)
+        }
+    )*};
+}
+
+impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if let Some(Ok(flag)) = self.override_text().map(str::parse) {
+            return visitor.visit_bool(flag);
+        }
+        match &self.node.value {
+            Value::Text(text) => visitor.visit_str(text),
+            Value::Integer(number) => visitor.visit_i64(*number),
+            Value::Float(number) => visitor.visit_f64(*number),
+            Value::Bool(flag) => visitor.visit_bool(*flag),
+            Value::Array(_) => self.visit_items(visitor),
+            Value::Table(_) => self.visit_entries(None, visitor),
+            Value::Unsupported(name) => Err(de::Error::invalid_type(
+                de::Unexpected::Other(name),
+                &visitor,
+            )),
+        }
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match (&self.node.value, self.override_text().map(str::parse)) {
+            (&Value::Bool(flag), _) | (_, Some(Ok(flag))) => visitor.visit_bool(flag),
+            _ => Err(expected("`true` or `false`")),
+        }
+    }
+
+    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match (&self.node.value, self.override_text().map(str::parse)) {
+            (&Value::Integer(number), _) | (_, Some(Ok(number))) => visitor.visit_i64(number),
+            _ => Err(expected("a whole number")),
+        }
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match (&self.node.value, self.override_text().map(str::parse)) {
+            (&Value::Integer(number), _) => visitor.visit_i64(number),
+            (&Value::Float(number), _) | (_, Some(Ok(number))) => visitor.visit_f64(number),
+            _ => Err(expected("a number")),
+        }
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_str(self.text()?)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match (name, self.parent) {
+            (SECRET, Some((table, path, field))) => {
+                let progress = &mut *self.progress.borrow_mut();
+                let forms = table.secret_forms(field);
+                progress
+                    .secrets
+                    .extend(forms.iter().map(|entry| id(&entry.node)));
+                self.text()?;
+                let out = &mut progress.diagnostics;
+                let secret = secret::resolve(field, &forms, path, self.context, out);
+                visitor.visit_str(secret.ok_or(Problem::Reported)?.expose())
+            }
+            (FILE_PATH, _) => visitor.visit_str(
+                &self
+                    .context
+                    .resolve(self.text()?.as_ref())
+                    .to_string_lossy(),
+            ),
+            (ONE_OR_MANY, _) => self.visit_items(visitor),
+            _ => visitor.visit_newtype_struct(self),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match (&self.node.value, self.override_text()) {
+            (Value::Array(_), _) | (_, Some(_)) => self.visit_items(visitor),
+            _ => Err(expected("an array")),
+        }
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_entries(None, visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.visit_entries(Some(fields), visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self.text()?.into_deserializer())
+    }
+
+    forward!(deserialize_i64: deserialize_i8 deserialize_i16 deserialize_i32);
+    forward!(deserialize_i64: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
+    forward!(deserialize_f64: deserialize_f32);
+    forward!(deserialize_str: deserialize_string deserialize_char deserialize_identifier);
+    serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct tuple tuple_struct ignored_any);
+}
+
+struct Items<'a> {
+    array: NodeDeserializer<'a>,
+    items: std::slice::Iter<'a, Node>,
+}
+
+impl<'de> de::SeqAccess<'de> for Items<'_> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let progress = self.array.progress;
+        let Some(node) = self.items.find(|item| !progress.borrow().is_dropped(item)) else {
+            return Ok(None);
+        };
+        let item = NodeDeserializer {
+            node,
+            parent: None,
+            ..self.array
+        };
+        let is_item = id(node) != id(self.array.node);
+        seed.deserialize(item)
+            .map(Some)
+            .map_err(|error| item.blame(error, is_item))
+    }
+}
+
+struct Entries<'a> {
+    outer: NodeDeserializer<'a>,
+    table: &'a Table,
+    /// The entries to visit, each with the name of its field.
+    entries: std::vec::IntoIter<(&'a str, &'a Entry)>,
+    current: Option<(&'a str, &'a Entry)>,
+}
+
+impl<'de> de::MapAccess<'de> for Entries<'_> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
+        self.current = self.entries.next();
+        self.current
+            .map(|(field, _)| seed.deserialize(field.into_deserializer()))
+            .transpose()
+    }
+
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, Error> {
+        let (field, entry) = self.current.take().ok_or(Problem::Reported)?;
+        let value = NodeDeserializer {
+            node: &entry.node,
+            path: &join(self.outer.path, &entry.key),
+            parent: Some((self.table, self.outer.path, field)),
+            ..self.outer
+        };
+        let mut result = seed.deserialize(value);
+        if field != entry.key && !value.progress.borrow().secrets.contains(&id(value.node)) {
+            // The field is not a secret, so this is an unknown key.
+            result = Err(Problem::Reported.into());
+        }
+        result.map_err(|error| {
+            let mut error = value.blame(error, false);
+            if let Some(culprit) = &mut error.culprit {
+                if culprit.keys.is_empty() {
+                    culprit.location.written.clone_from(&entry.written);
+                }
+                culprit.keys.insert(0, entry.key.clone());
+            }
+            error
+        })
+    }
+}

@@ -1,0 +1,222 @@
+//! Merges configuration files and environment overrides into one tree.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use toml::de::DeTable;
+
+use super::tree::{Entry, Node, Origin, SourceFile, Table, Value, join};
+use super::{Diagnostics, Location, Section, legacy};
+
+/// A configuration that is being assembled.
+#[derive(Debug)]
+pub struct Document {
+    root: Section,
+    files: usize,
+}
+
+impl Document {
+    /// Creates an empty document. Diagnostics without a position name `main_file`.
+    #[must_use]
+    pub fn new(main_file: &Path) -> Self {
+        let origin = Origin::File(main_file.display().to_string().into());
+        Self {
+            root: Section {
+                origin,
+                ..Section::default()
+            },
+            files: 0,
+        }
+    }
+
+    /// Returns the top-level table.
+    #[must_use]
+    pub fn root(&self) -> &Section {
+        &self.root
+    }
+
+    /// Adds a file. Top-level arrays are concatenated, tables are merged, and a value that two
+    /// files set is an error. After a syntax error (E002), the readable part is still added.
+    pub fn add_file(&mut self, path: &Path, bytes: &[u8], out: &mut Diagnostics) {
+        let text = String::from_utf8_lossy(bytes).into_owned();
+        let file = SourceFile::new(path.display().to_string(), text, self.files);
+        self.files += 1;
+        let at = |span| Location::new(&Origin::Span(Arc::clone(&file), span), String::new());
+        if let Err(error) = str::from_utf8(bytes) {
+            let location = at(error.valid_up_to()..error.valid_up_to());
+            return out.error("E002", location, "invalid UTF-8", "save the file as UTF-8");
+        }
+        let (table, errors) = DeTable::parse_recoverable(&file.text);
+        for error in errors {
+            let span = error.span().unwrap_or_default();
+            let help = syntax_help(&file, span.start, error.message());
+            out.error("E002", at(span), error.message(), help);
+        }
+        let table = Arc::new(Table::from_toml(table.get_ref(), &file));
+        let section = legacy::upgrade(
+            &Section {
+                table,
+                ..Section::default()
+            },
+            "",
+            None,
+            out,
+        );
+        merge(Arc::make_mut(&mut self.root.table), &section.table, "", out);
+    }
+
+    /// Sets a key from the environment variable `variable`.
+    ///
+    /// `words` is the key's path in upper case. An item of an array of tables is selected by its
+    /// `name`. The value is converted to the key's type when the table is parsed.
+    pub fn add_override(
+        &mut self,
+        variable: &str,
+        words: &[&str],
+        value: &str,
+        out: &mut Diagnostics,
+    ) {
+        let origin = Origin::Env(variable.into());
+        let mut keys: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
+        if let Some(first) = keys.first_mut() {
+            *first = legacy::top_level_name(first).to_owned();
+        }
+        let table = Arc::make_mut(&mut self.root.table);
+        if let Err((message, help)) = set(table, &keys, value, &origin) {
+            out.error(
+                "E014",
+                Location::new(&origin, keys.join(".")),
+                message,
+                help,
+            );
+        }
+    }
+}
+
+fn syntax_help(file: &SourceFile, offset: usize, message: &str) -> String {
+    let line = file.text[file.line(offset).1..]
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .trim();
+    let header = line
+        .strip_prefix('[')
+        .map(|rest| rest.trim_matches(['[', ']']));
+    match header {
+        Some(name) if message.contains("duplicate") => format!(
+            "to define several of these tables, start each with `[[{name}]]`; otherwise merge \
+             the two definitions of `{name}`"
+        ),
+        None if message.contains("duplicate") => {
+            "remove one of the two, or add the missing table header above this line".to_owned()
+        }
+        _ => "write each setting as `key = value`, with strings in double quotes, below a table \
+              header such as `[gateway]` or `[[route]]`"
+            .to_owned(),
+    }
+}
+
+fn merge(into: &mut Table, from: &Table, path: &str, out: &mut Diagnostics) {
+    for entry in &from.entries {
+        let Some(present) = into.get_mut(&entry.key) else {
+            into.entries.push(entry.clone());
+            continue;
+        };
+        let key_path = join(path, &entry.key);
+        match (&mut present.node.value, &entry.node.value) {
+            (Value::Table(into), Value::Table(from)) => {
+                merge(Arc::make_mut(into), from, &key_path, out);
+            }
+            (Value::Array(into), Value::Array(from)) if path.is_empty() => {
+                into.extend(from.iter().cloned());
+            }
+            _ => {
+                let first = Location::new(&present.origin, String::new());
+                let message = format!("`{}` is already set at {first}", entry.key);
+                let help = "remove one of the two; files do not override each other";
+                out.error(
+                    "E010",
+                    Location::new(&entry.origin, key_path),
+                    message,
+                    help,
+                );
+            }
+        }
+    }
+}
+
+/// Applies one override. The error is a message and its help.
+fn set(
+    table: &mut Table,
+    keys: &[String],
+    value: &str,
+    origin: &Origin,
+) -> Result<(), (String, String)> {
+    let malformed = |message: String| {
+        let help = "end the variable's name with `TABLE__KEY`, or with `TABLE__NAME__KEY` for a \
+                    table that has a name";
+        (message, help.to_owned())
+    };
+    let [key, rest @ ..] = keys else {
+        return Err(malformed(
+            "the variable names a table, not a key".to_owned(),
+        ));
+    };
+    if table.get(key).is_none() {
+        let value = if rest.is_empty() {
+            Value::Bool(false)
+        } else {
+            Value::Table(Arc::default())
+        };
+        table.entries.push(Entry::new(key, value, origin));
+    }
+    let Some(entry) = table.get_mut(key) else {
+        return Ok(());
+    };
+    let has_tables = entry.node.items().iter().any(|item| item.table().is_some());
+    match (&mut entry.node.value, rest) {
+        (Value::Table(inner), _) => set(Arc::make_mut(inner), rest, value, origin),
+        (Value::Array(items), [name, rest @ ..]) if has_tables => {
+            set(named_item(items, key, name)?, rest, value, origin)
+        }
+        (_, []) if has_tables => Err(malformed(format!("`{key}` is an array of tables"))),
+        (_, []) => {
+            *entry = Entry::new(key, Value::Text(value.to_owned()), origin);
+            Ok(())
+        }
+        _ => Err(malformed(format!("`{key}` is not a table"))),
+    }
+}
+
+/// Finds the table whose name is `word` when it is spelled as part of a variable name.
+fn named_item<'a>(
+    items: &'a mut [Node],
+    key: &str,
+    word: &str,
+) -> Result<&'a mut Table, (String, String)> {
+    let spell = |(index, item): (usize, &Node)| {
+        item.label(index)
+            .to_ascii_uppercase()
+            .replace(['-', '.'], "_")
+    };
+    let names: Vec<String> = items.iter().enumerate().map(spell).collect();
+    let word = word.to_ascii_uppercase();
+    let mut matching = items
+        .iter_mut()
+        .zip(&names)
+        .filter(|(_, name)| **name == word);
+    match (
+        matching.next().map(|(item, _)| &mut item.value),
+        matching.next(),
+    ) {
+        (Some(Value::Table(table)), None) => Ok(Arc::make_mut(table)),
+        (Some(_), Some(_)) => Err((
+            format!("the names of several `[[{key}]]` tables are spelled {word} in a variable"),
+            "rename one of these tables".to_owned(),
+        )),
+        _ => Err((
+            format!("no `[[{key}]]` is named {word}"),
+            format!("use one of these names: {}", names.join(", ")),
+        )),
+    }
+}

@@ -1,0 +1,83 @@
+//! Reads the files that a configuration refers to, such as secrets and certificates.
+
+use std::borrow::Borrow;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+use super::{Diagnostics, Location, MIB};
+
+/// Reads a regular file of at most `max` bytes. Never blocks on a pipe or device.
+///
+/// # Errors
+///
+/// Fails with [`io::ErrorKind::FileTooLarge`] if the file is longer, and with
+/// [`io::ErrorKind::InvalidInput`] if it is not a regular file.
+pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let not_a_file = || io::Error::new(io::ErrorKind::InvalidInput, "not a regular file");
+    // Opening a device can have side effects.
+    if !fs::metadata(path)?.is_file() {
+        return Err(not_a_file());
+    }
+    // The file may have been replaced by a pipe since, and opening that would block.
+    let flags = OFlags::NONBLOCK.bits().cast_signed();
+    let file = OpenOptions::new()
+        .read(true)
+        .custom_flags(flags)
+        .open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(not_a_file());
+    }
+    let mut bytes = Vec::new();
+    file.take(max.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(bytes)
+}
+
+/// Reads a file of at most 1 MiB, or reports error E013.
+pub fn read(
+    path: &Path,
+    location: impl Borrow<Location>,
+    out: &mut Diagnostics,
+) -> Option<Vec<u8>> {
+    let error = match read_small(path, MIB) {
+        Ok(bytes) => return Some(bytes),
+        Err(error) => error,
+    };
+    let help = match error.kind() {
+        io::ErrorKind::NotFound => "create the file, or correct the path",
+        io::ErrorKind::PermissionDenied => "let the user that runs the gateway read the file",
+        _ => "give the path of a regular file of at most 1 MiB",
+    };
+    out.error(
+        "E013",
+        location,
+        format!("cannot read {}: {error}", path.display()),
+        help,
+    );
+    None
+}
+
+/// Reports error E012 if every user of the machine has access to the file.
+pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Diagnostics) {
+    // Container engines mount secrets world-readable, but only inside the container.
+    let forbidden = if path.starts_with("/run/secrets") {
+        0o002
+    } else {
+        0o007
+    };
+    if fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0) {
+        let message = format!("every user of this machine can access {}", path.display());
+        out.error(
+            "E012",
+            location,
+            message,
+            format!("run `chmod o-rwx {}`", path.display()),
+        );
+    }
+}

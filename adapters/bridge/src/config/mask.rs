@@ -1,0 +1,88 @@
+//! Hides secrets in text that is shown to the user.
+//!
+//! Each hidden character becomes one `*`, so that the carets below an excerpt stay aligned.
+
+use std::ops::Range;
+
+const SECRET_SUFFIXES: [&str; 7] = [
+    "password",
+    "passwd",
+    "token",
+    "secret",
+    "secret_key",
+    "api_key",
+    "seed",
+];
+
+/// Returns whether the value of `key` is probably a secret, even if the key is misspelled.
+#[must_use]
+pub fn is_secret(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    matches!(key.as_str(), "pass" | "pwd")
+        || SECRET_SUFFIXES.iter().any(|suffix| {
+            key.ends_with(suffix) || strsim::damerau_levenshtein(&key, suffix) <= suffix.len() / 4
+        })
+}
+
+/// Hides the password of every URL in `text`.
+#[must_use]
+pub fn mask_urls(text: &str) -> String {
+    let mut letters: Vec<char> = text.chars().collect();
+    for index in 0..letters.len() {
+        if letters[index..].starts_with(&[':', '/', '/'])
+            && let Some(password) = url_password(&letters, index + 3)
+        {
+            letters[password].fill('*');
+        }
+    }
+    letters.into_iter().collect()
+}
+
+/// Hides URL passwords and the values of secret keys in a line of TOML, which may be invalid.
+pub(super) fn mask_line(line: &str) -> String {
+    let mut letters: Vec<char> = mask_urls(line).chars().collect();
+    for index in 0..letters.len() {
+        if !matches!(letters[index], '=' | ':') {
+            continue;
+        }
+        let before = letters[..index].iter().rev();
+        let key: Vec<char> = before
+            .skip_while(|letter| matches!(letter, ' ' | '\t' | '"' | '\''))
+            .take_while(|letter| letter.is_alphanumeric() || matches!(letter, '_' | '-'))
+            .copied()
+            .collect();
+        if is_secret(&key.iter().rev().collect::<String>())
+            && let Some(value) = value_after(&letters, index + 1)
+        {
+            letters[value].fill('*');
+        }
+    }
+    letters.into_iter().collect()
+}
+
+/// Finds a value up to its closing quote, or to the end of a line that lacks the quote.
+fn value_after(line: &[char], from: usize) -> Option<Range<usize>> {
+    let start = (from..line.len()).find(|index| !matches!(line[*index], ' ' | '\t'))?;
+    let quote = line[start];
+    let (first, ends) = match quote {
+        '"' | '\'' if line[start..].starts_with(&[quote; 3]) => (start + 3, ['\n'; 3]),
+        '"' | '\'' => (start + 1, [quote; 3]),
+        _ => (start, [',', '}', ' ']),
+    };
+    let end = (first..line.len()).find(|index| {
+        let escaped = quote == '"' && line[index - 1] == '\\';
+        ends.contains(&line[*index]) && !escaped
+    });
+    Some(first..end.unwrap_or(line.len()))
+}
+
+/// Finds the password in `user:password@host`.
+fn url_password(line: &[char], start: usize) -> Option<Range<usize>> {
+    let ends = |index: &usize| matches!(line[*index], '"' | '\'' | '`' | '/' | ' ');
+    let end = (start..line.len()).find(ends).unwrap_or(line.len());
+    let at = (start..end).rev().find(|index| line[*index] == '@')?;
+    let colon = (start..at).find(|index| line[*index] == ':')?;
+    // A weida address has a public key fingerprint in the same place.
+    let is_fingerprint = line[start..colon].iter().copied().eq("sha256".chars());
+    (!is_fingerprint).then_some(colon + 1..at)
+}

@@ -1,0 +1,78 @@
+//! Typed configuration with positions and advice.
+//!
+//! Each table is one struct in the crate that uses it. Its doc comments are the reference, and
+//! the schema and defaults are generated from it. A [`Section`] is the table as it was written:
+//! it parses into the struct, and locates keys for [`Diagnostics`].
+//!
+//! ```
+//! use schemars::JsonSchema;
+//! use serde::Deserialize;
+//! use smart_default::SmartDefault;
+//! use weida_bridge::config::{Count, Diagnostics, Document};
+//!
+//! #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+//! #[serde(default)]
+//! struct Consumer {
+//!     /// The number of unacknowledged messages.
+//!     #[default(Count::new(64))]
+//!     prefetch: Count<1, 1000>,
+//! }
+//!
+//! let (path, mut out) = ("gateway.toml".as_ref(), Diagnostics::default());
+//! let mut document = Document::new(path);
+//! document.add_file(path, b"prefetch = 0", &mut out);
+//! let consumer: Consumer = document.root().parse(&mut out).unwrap();
+//! assert_eq!((consumer.prefetch.get(), out.entries()[0].code), (64, "E007"));
+//! ```
+//!
+//! Do not use serde's `flatten`, `tag`, `untagged` or `alias`: they hide positions or field
+//! names. Use a [`Reader`] for structs that share a table, and [`legacy`] for old names.
+
+mod advice;
+mod de;
+mod diagnostics;
+mod document;
+pub mod files;
+pub mod legacy;
+mod mask;
+mod reader;
+pub mod schema;
+mod secret;
+mod section;
+mod tables;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod units;
+mod values;
+
+use std::fmt::Debug;
+
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+
+pub use de::invalid;
+pub use diagnostics::{Diagnostic, Diagnostics, Location, Severity, nearest};
+pub use document::Document;
+pub use mask::{is_secret, mask_urls};
+pub use reader::Reader;
+pub use section::{Context, Section};
+pub use tables::*;
+pub use units::{
+    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_duration, format_size,
+    parse_duration, parse_size,
+};
+pub use values::{Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Secret, Size, Time};
+
+/// A configuration table. A reload compares the old and the new value to find what changed.
+pub trait Config:
+    DeserializeOwned + JsonSchema + PartialEq + Clone + Debug + Send + Sync + 'static
+{
+}
+
+impl<T> Config for T where
+    T: DeserializeOwned + JsonSchema + PartialEq + Clone + Debug + Send + Sync + 'static
+{
+}

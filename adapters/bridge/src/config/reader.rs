@@ -1,0 +1,260 @@
+//! Parses a table into structs and reports every problem in it.
+
+use std::cell::{OnceCell, RefCell};
+use std::sync::Arc;
+
+use serde_json::Value as Json;
+
+use super::de::{Culprit, Error, NodeDeserializer, Problem, Progress, id};
+use super::schema::{self, KnownKey};
+use super::tree::{Entry, Node, Table, Value, join};
+use super::{Config, Diagnostics, Location, Section, advice, legacy, nearest};
+
+/// The number of invalid values in one table after which parsing gives up.
+const MAX_RETRIES: usize = 200;
+
+/// Reads the structs that share one table.
+#[derive(Debug)]
+pub struct Reader {
+    section: Section,
+    progress: RefCell<Progress>,
+    /// Generates the schemas of the structs that were read. Only errors need them.
+    schemas: Vec<fn() -> Json>,
+    /// Missing keys that are reported only if no unknown key turns out to be a misspelling.
+    missing: Vec<(Location, String, String)>,
+    known_keys: OnceCell<Vec<KnownKey>>,
+}
+
+impl Reader {
+    pub(super) fn new(section: Section) -> Self {
+        Self {
+            section,
+            progress: RefCell::default(),
+            schemas: Vec::new(),
+            missing: Vec::new(),
+            known_keys: OnceCell::new(),
+        }
+    }
+
+    /// Marks keys as known, because the caller reads them in another way.
+    pub fn skip(&mut self, keys: &[&'static str]) {
+        let fields = &mut self.progress.get_mut().fields;
+        fields
+            .entry(id(&*self.section.table))
+            .or_default()
+            .extend(keys);
+    }
+
+    /// Reads the keys that `T` has.
+    ///
+    /// An invalid value is reported and replaced by its default. Returns `None` only if a
+    /// required key is missing or invalid.
+    pub fn read<T: Config>(&mut self, out: &mut Diagnostics) -> Option<T> {
+        self.schemas.push(schema::of::<T>);
+        let root = Node {
+            value: Value::Table(Arc::clone(&self.section.table)),
+            origin: self.section.origin.clone(),
+        };
+        let schema = OnceCell::new();
+        let mut value = None;
+        for _ in 0..MAX_RETRIES {
+            let result = T::deserialize(NodeDeserializer {
+                node: &root,
+                path: &self.section.path,
+                parent: None,
+                context: &self.section.context,
+                progress: &self.progress,
+            });
+            let Error { problem, culprit } = match result {
+                Ok(parsed) => {
+                    value = Some(parsed);
+                    break;
+                }
+                Err(error) => error,
+            };
+            let can_retry = culprit.is_some();
+            let culprit = culprit.map_or_else(|| self.whole_table(&root), |culprit| *culprit);
+            self.report(&problem, &culprit, schema.get_or_init(schema::of::<T>), out);
+            if !can_retry || !self.progress.get_mut().dropped.insert(culprit.id) {
+                break;
+            }
+        }
+        out.extend(std::mem::take(&mut self.progress.get_mut().diagnostics));
+        value
+    }
+
+    /// Returns the fields of the structs that `table` was read into.
+    pub(super) fn fields(&self, table: &Table) -> Vec<&'static str> {
+        self.progress
+            .borrow()
+            .fields
+            .get(&id(table))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn whole_table(&self, root: &Node) -> Culprit {
+        Culprit {
+            id: id(root),
+            value: root.value.clone(),
+            location: self.section.location(),
+            keys: Vec::new(),
+            is_item: false,
+        }
+    }
+
+    fn report(&mut self, problem: &Problem, culprit: &Culprit, root: &Json, out: &mut Diagnostics) {
+        let schema = culprit.keys.iter().fold(root, |outer, key| {
+            schema::table(outer).map_or(&outer["additionalProperties"], |table| {
+                &table["properties"][key]
+            })
+        });
+        let (Problem::Missing(first), Value::Table(table)) = (problem, &culprit.value) else {
+            return advice::report_value(problem, culprit, schema, out);
+        };
+        // Serde names only the first missing key. The schema has the others.
+        let schema = schema::table(schema).unwrap_or(schema);
+        let required = schema["required"].as_array().into_iter().flatten();
+        for key in required.filter_map(Json::as_str).chain([*first]) {
+            let is_secret = schema["properties"][key]["x-type"] == "secret";
+            if table.get(key).is_some() || (is_secret && !table.secret_forms(key).is_empty()) {
+                continue;
+            }
+            let location =
+                Location::new(&culprit.location.origin, join(&culprit.location.path, key));
+            let message = format!("`{key}` is missing");
+            let help = advice::missing(key, &schema["properties"][key]);
+            if table
+                .entries
+                .iter()
+                .any(|entry| nearest(&entry.key, [key]).is_some())
+            {
+                self.missing.push((location, message, help));
+            } else {
+                out.error("E009", location, message, help);
+            }
+        }
+    }
+
+    /// Reports the keys that none of the structs has.
+    pub fn finish(self, out: &mut Diagnostics) {
+        let mut misspelled = Vec::new();
+        self.check_keys(&self.section.table, "", &mut misspelled, out);
+        for (location, message, help) in self.missing {
+            if !misspelled.contains(&location.path) {
+                out.error("E009", location, message, help);
+            }
+        }
+    }
+
+    /// Checks the table at `path` within the section, and collects the keys that were meant.
+    fn check_keys(
+        &self,
+        table: &Table,
+        path: &str,
+        misspelled: &mut Vec<String>,
+        out: &mut Diagnostics,
+    ) {
+        let progress = self.progress.borrow();
+        let Some(fields) = progress.fields.get(&id(table)) else {
+            return;
+        };
+        for entry in &table.entries {
+            let key_path = join(path, &entry.key);
+            if fields.contains(&entry.key.as_str()) {
+                for inner in entry.node.items().iter().filter_map(Node::table) {
+                    self.check_keys(inner, &key_path, misspelled, out);
+                }
+            } else if !progress.secrets.contains(&id(&entry.node)) {
+                let (help, meant) = self.unknown_key_help(entry, table, path, fields);
+                misspelled.extend(meant.map(|key| join(&self.section.path, &join(path, &key))));
+                let location = Location {
+                    written: entry.written.clone(),
+                    ..Location::new(&entry.origin, join(&self.section.path, &key_path))
+                };
+                let code = if entry.origin.is_env() {
+                    "E014"
+                } else {
+                    "E003"
+                };
+                out.error(code, location, format!("unknown key `{}`", entry.key), help);
+            }
+        }
+    }
+
+    /// Returns the help for an unknown key, and the key that was probably meant.
+    fn unknown_key_help(
+        &self,
+        entry: &Entry,
+        table: &Table,
+        path: &str,
+        fields: &[&str],
+    ) -> (String, Option<String>) {
+        let kind = join(&self.section.kind, path);
+        if let Some(help) = legacy::help_for(&kind, &entry.key) {
+            return (help.to_owned(), None);
+        }
+        let known = self.known_keys.get_or_init(|| self.list_known_keys());
+        let own = known
+            .iter()
+            .filter(|known| known.table == kind && known.protocol == Some(OWN));
+        let candidates = fields
+            .iter()
+            .copied()
+            .chain(own.map(|known| known.key.as_str()));
+        // A second `[[route]]` is fine, but a second value for a key is not.
+        let is_table = entry.node.items().iter().any(|item| item.table().is_some());
+        let meant = nearest(
+            &entry.key,
+            candidates.filter(|key| is_table || table.get(key).is_none()),
+        );
+        let section = &self.section.kind;
+        // A key may be both misspelled and outside its nested table.
+        let mut nested = known
+            .iter()
+            .filter(|known| known.protocol == Some(OWN) && known.table != kind);
+        let nested = nested
+            .find(|known| known.key != entry.key && nearest(&entry.key, [&*known.key]).is_some());
+        let nested = nested.and_then(|similar| {
+            let help = advice::misplaced(&similar.key, &kind, section, known)?;
+            Some(format!("rename it to `{}`, and {help}", similar.key))
+        });
+        match (
+            advice::misplaced(&entry.key, &kind, section, known).or(nested),
+            meant,
+        ) {
+            (Some(help), None) => (help, None),
+            (_, Some(key)) => (format!("did you mean `{key}`?"), Some(key.to_owned())),
+            (None, None) if fields.is_empty() => ("remove it".to_owned(), None),
+            (None, None) => (
+                format!("remove it; the keys here are {}", fields.join(", ")),
+                None,
+            ),
+        }
+    }
+
+    /// Lists the keys of the structs that were read, followed by those of the configuration.
+    fn list_known_keys(&self) -> Vec<KnownKey> {
+        let own = self
+            .schemas
+            .iter()
+            .flat_map(|schema| schema::keys(&schema(), &self.section.kind));
+        let own = own.map(|(table, key)| KnownKey {
+            table,
+            key,
+            protocol: Some(OWN),
+            repeated: false,
+        });
+        own.chain(
+            self.section
+                .context
+                .known_keys
+                .iter()
+                .flat_map(|list| list()),
+        )
+        .collect()
+    }
+}
+
+/// The `protocol` of the known keys that belong to the table being read.
+pub(super) const OWN: &str = "";

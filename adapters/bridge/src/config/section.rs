@@ -1,0 +1,292 @@
+//! One table of the configuration as it was written.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::mask::is_secret;
+use super::reader::Reader;
+use super::schema::KnownKey;
+use super::tree::{Entry, Node, Origin, Table, Value, join};
+use super::{Config, Diagnostics, Location};
+
+/// What is needed to interpret the values of a configuration.
+#[derive(Clone, Default)]
+pub struct Context {
+    /// The folder that relative paths start from.
+    pub folder: PathBuf,
+    /// Whether a secret may be written in the file.
+    pub allow_inline_secrets: bool,
+    /// The variables that `*_env` keys refer to. Others are read from the process environment.
+    pub environment: Vec<(String, String)>,
+    /// Lists the keys of all tables, to tell where a misplaced key belongs.
+    pub known_keys: Option<Arc<dyn Fn() -> Vec<KnownKey> + Send + Sync>>,
+}
+
+impl Context {
+    /// Returns the value of an environment variable, unless it is unset or empty.
+    #[must_use]
+    pub fn variable(&self, name: &str) -> Option<String> {
+        let given = self.environment.iter().find(|(key, _)| key == name);
+        let value = given.map(|(_, value)| value.clone());
+        let value = value.or_else(|| std::env::var(name).ok());
+        value.filter(|value| !value.is_empty())
+    }
+
+    /// Resolves a path. A leading `${CREDENTIALS_DIRECTORY}` is the only variable that is expanded.
+    pub(super) fn resolve(&self, path: &Path) -> PathBuf {
+        if let Ok(rest) = path.strip_prefix("${CREDENTIALS_DIRECTORY}")
+            && let Some(folder) = self.variable("CREDENTIALS_DIRECTORY")
+        {
+            return Path::new(&folder).join(rest);
+        }
+        self.folder.join(path)
+    }
+}
+
+/// Omits the environment, which may contain secrets.
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context")
+            .field("folder", &self.folder)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A table as it was written, with the position of every key and value.
+///
+/// Methods take dotted paths such as `tls.cert_file`. A section is cheap to clone. All sections
+/// compare equal, so that a reload compares parsed values only.
+#[derive(Clone, Default)]
+pub struct Section {
+    pub(super) table: Arc<Table>,
+    pub(super) origin: Origin,
+    /// The path with the names of array items: `route.readings.from`.
+    pub(super) path: Arc<str>,
+    /// The path without them: `route.from`.
+    pub(super) kind: Arc<str>,
+    pub(super) context: Arc<Context>,
+}
+
+impl PartialEq for Section {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Section {}
+
+impl fmt::Debug for Section {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Section").field(&self.path).finish()
+    }
+}
+
+impl Section {
+    /// Finds an entry. A secret is also found under its `_file` and `_env` forms.
+    fn entry(&self, path: &str) -> Option<&Entry> {
+        self.table.find(path).or_else(|| {
+            let form = |suffix| self.table.find(&format!("{path}{suffix}"));
+            let entry = form("_file").or_else(|| form("_env"))?;
+            is_secret(path.rsplit('.').next()?).then_some(entry)
+        })
+    }
+
+    /// Returns whether the key is set. A secret counts in any of its three forms.
+    #[must_use]
+    pub fn has(&self, path: &str) -> bool {
+        self.entry(path).is_some()
+    }
+
+    /// Returns whether the value is a table.
+    #[must_use]
+    pub fn is_table(&self, path: &str) -> bool {
+        self.table
+            .find(path)
+            .is_some_and(|entry| entry.node.table().is_some())
+    }
+
+    /// Returns the value if it is a string.
+    #[must_use]
+    pub fn text(&self, path: &str) -> Option<&str> {
+        self.table.find(path)?.node.text()
+    }
+
+    /// Returns a single string, or the strings of an array.
+    #[must_use]
+    pub fn texts(&self, path: &str) -> Vec<&str> {
+        let items = self.table.find(path).map(|entry| entry.node.items());
+        items.into_iter().flatten().filter_map(Node::text).collect()
+    }
+
+    /// Returns the keys of the table in file order.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.table.entries.iter().map(|entry| entry.key.as_str())
+    }
+
+    /// Returns the location of the table.
+    #[must_use]
+    pub fn location(&self) -> Location {
+        Location::new(&self.origin, self.path.to_string())
+    }
+
+    fn locate(&self, path: &str, pick: impl Fn(&Entry) -> &Origin) -> Location {
+        let full_path = join(&self.path, path);
+        match (self.entry(path), path.rsplit_once('.')) {
+            (Some(entry), _) => Location {
+                written: entry.written.clone(),
+                ..Location::new(pick(entry), full_path)
+            },
+            (None, Some((parent, _))) => Location::new(&self.key(parent).origin, full_path),
+            (None, None) => Location::new(&self.origin, full_path),
+        }
+    }
+
+    /// Returns the location of a key, or of the nearest enclosing table if it is absent.
+    #[must_use]
+    pub fn key(&self, path: &str) -> Location {
+        self.locate(path, |entry| &entry.origin)
+    }
+
+    /// Returns the location of a value, or of the nearest enclosing table if it is absent.
+    #[must_use]
+    pub fn value(&self, path: &str) -> Location {
+        self.locate(path, |entry| &entry.node.origin)
+    }
+
+    /// Returns the location of an array item, or of the value if there is no such item.
+    #[must_use]
+    pub fn item(&self, path: &str, index: usize) -> Location {
+        self.locate(path, |entry| {
+            &entry.node.items().get(index).unwrap_or(&entry.node).origin
+        })
+    }
+
+    /// Returns a nested table, which is empty if the value is absent or not a table.
+    #[must_use]
+    pub fn section(&self, path: &str) -> Self {
+        let table = self.table.find(path).and_then(|entry| entry.node.table());
+        Self {
+            table: table.cloned().unwrap_or_default(),
+            origin: self.key(path).origin,
+            path: join(&self.path, path).into(),
+            kind: join(&self.kind, path).into(),
+            context: Arc::clone(&self.context),
+        }
+    }
+
+    /// Returns the tables of an array. A single table counts as an array of one.
+    #[must_use]
+    pub fn sections(&self, path: &str) -> Vec<Self> {
+        let array = self.section(path);
+        let items = self.table.find(path).map(|entry| entry.node.items());
+        let section = |(index, item): (usize, &Node)| {
+            Some(Self {
+                table: Arc::clone(item.table()?),
+                origin: item.origin.clone(),
+                path: join(&array.path, &item.label(index)).into(),
+                ..array.clone()
+            })
+        };
+        items
+            .into_iter()
+            .flatten()
+            .enumerate()
+            .filter_map(section)
+            .collect()
+    }
+
+    /// Resolves a path against the folder of the configuration file.
+    #[must_use]
+    pub fn resolve_path(&self, path: impl AsRef<Path>) -> PathBuf {
+        self.context.resolve(path.as_ref())
+    }
+
+    /// Returns a copy that interprets its values in another context.
+    #[must_use]
+    pub fn with_context(&self, context: Context) -> Self {
+        Self {
+            context: Arc::new(context),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy without these keys.
+    #[must_use]
+    pub fn without(&self, paths: &[&str]) -> Self {
+        let mut section = self.clone();
+        for path in paths.iter().filter(|path| self.table.find(path).is_some()) {
+            Arc::make_mut(&mut section.table).remove(path);
+        }
+        section
+    }
+
+    /// Reports error E045 for each of these keys that is set, because it has no effect on
+    /// `subject`, such as "a source without acknowledgements".
+    pub fn reject(&self, paths: &[&str], subject: &str, out: &mut Diagnostics) {
+        for path in paths {
+            let Some(entry) = self.entry(path) else {
+                continue;
+            };
+            let key = join(
+                path.rsplit_once('.').map_or("", |(parent, _)| parent),
+                &entry.key,
+            );
+            let message = format!("`{key}` has no effect on {subject}");
+            out.error("E045", self.key(path), message, format!("remove `{key}`"));
+        }
+    }
+
+    /// Returns a reader, for a table whose keys are spread over several structs.
+    #[must_use]
+    pub fn reader(&self) -> Reader {
+        Reader::new(self.clone())
+    }
+
+    /// Parses the table and reports unknown keys. See [`Reader::read`].
+    pub fn parse<T: Config>(&self, out: &mut Diagnostics) -> Option<T> {
+        let mut reader = self.reader();
+        let value = reader.read(out);
+        reader.finish(out);
+        value
+    }
+
+    /// Converts the table to JSON, with secrets and URL passwords hidden.
+    #[must_use]
+    pub fn to_json(&self) -> serde_json::Value {
+        Value::Table(Arc::clone(&self.table)).to_json(true)
+    }
+
+    /// Lists every value that is not a table, with its location. Secrets are not hidden.
+    #[must_use]
+    pub fn values(&self) -> Vec<(Location, serde_json::Value)> {
+        let mut values = Vec::new();
+        for entry in &self.table.entries {
+            let path = join(&self.path, &entry.key);
+            let items = entry.node.items();
+            if items.is_empty() || items.iter().any(|item| item.table().is_none()) {
+                values.push((
+                    Location::new(&entry.origin, path),
+                    entry.node.value.to_json(false),
+                ));
+                continue;
+            }
+            for (index, item) in items.iter().enumerate() {
+                let path = match entry.node.table() {
+                    Some(_) => path.clone(),
+                    None => join(&path, &item.label(index)),
+                };
+                let table = item.table().cloned().unwrap_or_default();
+                values.extend(
+                    Self {
+                        table,
+                        path: path.into(),
+                        ..self.clone()
+                    }
+                    .values(),
+                );
+            }
+        }
+        values
+    }
+}

@@ -1,0 +1,348 @@
+//! The tables and keys that all protocols share.
+
+use std::fmt;
+use std::net::{AddrParseError, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_core::Fingerprint;
+
+use super::{Count, DAY, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Secret, Size, Time};
+use crate::Reconnect;
+
+/// The keys that all brokers have.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+pub struct BrokerConfig {
+    /// The broker's address, such as `"mqtt://localhost"`, or a list of addresses for failover.
+    pub url: OneOrMany<String>,
+    /// The user name for the login.
+    pub username: Option<String>,
+    /// The password for the login.
+    pub password: Option<Secret>,
+    /// Certificates for an address that uses TLS. They are read again for every connection.
+    pub tls: Option<ClientTlsConfig>,
+    /// Allows sending the password to another machine without TLS.
+    #[serde(default)]
+    pub allow_plaintext_password: bool,
+    /// How long one attempt to connect may take, including TLS. The default is 10 s.
+    pub connect_timeout: Option<Time<1, HOUR>>,
+    /// The delays between attempts to connect.
+    #[serde(default)]
+    pub reconnect: ReconnectConfig,
+}
+
+/// The TLS settings of a broker connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClientTlsConfig {
+    /// A PEM file with the authorities to trust. The default is the system's.
+    pub ca_file: Option<FilePath>,
+    /// A PEM file with the client certificate and its chain.
+    pub cert_file: Option<FilePath>,
+    /// A PEM file with the key of the client certificate.
+    pub key_file: Option<FilePath>,
+    /// The name that the broker's certificate must have. The default is the host of `url`.
+    pub server_name: Option<String>,
+    /// Offers the protocol's ALPN name, which some cloud brokers require on port 443. MQTT only.
+    pub alpn: bool,
+}
+
+/// The delays between attempts to connect. They double, with random jitter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct ReconnectConfig {
+    /// The first delay.
+    #[default(Time::new(200))]
+    pub min: Time<1, HOUR>,
+    /// The longest delay.
+    #[default(Time::new(30_000))]
+    pub max: Time<1, HOUR>,
+}
+
+impl From<ReconnectConfig> for Reconnect {
+    fn from(config: ReconnectConfig) -> Self {
+        Self {
+            min: config.min.get(),
+            max: config.max.get(),
+            ..Self::default()
+        }
+    }
+}
+
+/// The keys that all listeners have.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+pub struct ListenerConfig {
+    /// The address to listen on, such as `"127.0.0.1:1883"`. Port 0 lets the system choose.
+    pub bind: OneOrMany<String>,
+    /// The authentication methods, in the order in which they are tried.
+    #[serde(default)]
+    pub auth: Vec<AuthMethod>,
+    /// The listener's certificate. Without it, the listener does not use TLS.
+    pub tls: Option<ServerTlsConfig>,
+    /// Accepts passwords from other machines without TLS.
+    #[serde(default)]
+    pub allow_plaintext_password: bool,
+    /// The most sessions. The default depends on the protocol, the memory and the open-file limit.
+    pub max_sessions: Option<Count<1, 1_000_000>>,
+    /// The largest payload. The default is the largest of `limits.max_message_bytes` and the limits
+    /// of the listener's routes.
+    pub max_message_bytes: Option<Size<KIB, GIB>>,
+    /// How long a client may take to log in, including TLS. The default depends on the protocol.
+    pub handshake_timeout: Option<Time<100, HOUR>>,
+    /// The tenant that owns the listener.
+    pub tenant: Option<String>,
+}
+
+/// A way for a client to authenticate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum AuthMethod {
+    /// A user name and password from a `[[credential]]` file.
+    Password,
+    /// A certificate issued by an authority in `tls.client_ca_file`.
+    ClientCert,
+    /// SCRAM-SHA-256, with a user from a `[[credential]]` file.
+    Scram,
+    /// The user ID of the process behind a Unix socket.
+    UnixPeer,
+    /// No authentication.
+    Anonymous,
+}
+
+/// The TLS settings of a listener. The files are read again when they change.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct ServerTlsConfig {
+    /// A PEM file with the certificate and its chain.
+    pub cert_file: FilePath,
+    /// A PEM file with the key of the certificate.
+    pub key_file: FilePath,
+    /// A PEM file with the authorities that issue client certificates.
+    pub client_ca_file: Option<FilePath>,
+    /// A PEM file with lists of revoked client certificates.
+    pub client_crl_file: Option<FilePath>,
+    /// Whether clients must present a certificate. The default is `optional` with `client_ca_file`.
+    pub client_auth: Option<ClientAuth>,
+}
+
+impl ServerTlsConfig {
+    /// Returns `client_auth`, or its default.
+    #[must_use]
+    pub const fn client_auth(&self) -> ClientAuth {
+        match (self.client_auth, &self.client_ca_file) {
+            (Some(configured), _) => configured,
+            (None, Some(_)) => ClientAuth::Optional,
+            (None, None) => ClientAuth::None,
+        }
+    }
+}
+
+/// Whether a listener asks for client certificates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ClientAuth {
+    /// It does not ask.
+    #[default]
+    None,
+    /// It verifies a certificate if the client presents one.
+    Optional,
+    /// It rejects clients without a valid certificate.
+    Required,
+}
+
+/// `[limits]`: bounds of the whole process.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Limits {
+    /// The largest payload of routes and listeners that set no limit of their own.
+    #[default(Size::new(MIB))]
+    pub max_message_bytes: Size<KIB, { 255 * MIB }>,
+    /// The most sessions of all listeners. The default is lower if the open-file limit requires it.
+    #[default(Count::new(20_000))]
+    pub max_sessions: Count<1, 1_000_000>,
+    /// The most connections from one address, except loopback.
+    #[default(Count::new(256))]
+    pub max_connections_per_ip: Count<1, 1_000_000>,
+    /// The most connections accepted per second.
+    #[default(Count::new(1000))]
+    pub new_connections_per_second: Count<1, 1_000_000>,
+    /// The most subscriptions of one session.
+    #[default(Count::new(128))]
+    pub max_filters_per_session: Count<1, 100_000>,
+    /// The most subscriptions of all sessions.
+    #[default(Count::new(100_000))]
+    pub max_filters_total: Count<1, 10_000_000>,
+    /// MQTT: the most topics with a retained message.
+    #[default(Count::new(10_000))]
+    pub max_retained: Count<0, 100_000_000>,
+    /// MQTT: the total size of retained messages.
+    #[default(Size::new(64 * MIB))]
+    pub max_retained_bytes: Size<0, { 1024 * GIB }>,
+    /// MQTT: the total size of all clients' queues and buffers.
+    #[default(Size::new(256 * MIB))]
+    pub max_held_bytes: Size<MIB, { 1024 * GIB }>,
+    /// MQTT: the total size of the user properties of one PUBLISH.
+    #[default(Size::new(256 * KIB))]
+    pub max_meta_bytes: Size<0, { 256 * KIB }>,
+    /// The longest topic that a route sends to a weida peer, in bytes.
+    #[default(Count::new(256))]
+    pub max_topic_bytes: Count<1, 256>,
+    /// MQTT: the most connections accepted per second from one address, except loopback.
+    #[default(Count::new(20))]
+    pub new_connections_per_second_per_ip: Count<1, 1_000_000>,
+    /// MQTT: the most connections of one listener that have not logged in yet.
+    #[default(Count::new(1024))]
+    pub max_handshakes: Count<1, 65_536>,
+    /// MQTT: the most sessions of one principal, except `anonymous`.
+    #[default(Count::new(1000))]
+    pub max_sessions_per_principal: Count<1, 1_000_000>,
+    /// MQTT: the most filters in one SUBSCRIBE.
+    #[default(Count::new(64))]
+    pub max_filters_per_packet: Count<1, 100_000>,
+    /// MQTT: failed logins per minute after which an address is banned.
+    #[default(Count::new(10))]
+    pub login_failures_per_ip: Count<1, 1_000_000>,
+    /// MQTT: failed logins per minute after which one user name is banned at one address.
+    #[default(Count::new(5))]
+    pub login_failures_per_user: Count<1, 1_000_000>,
+    /// MQTT: how long such a ban lasts.
+    #[default(Time::new(60_000))]
+    pub login_ban: Time<1000, DAY>,
+    /// MQTT: takeovers of one client ID per minute after which the newest address is banned from it.
+    #[default(Count::new(5))]
+    pub takeovers_per_minute: Count<1, 1_000_000>,
+    /// MQTT: how long that ban lasts.
+    #[default(Time::new(30_000))]
+    pub takeover_ban: Time<1000, DAY>,
+}
+
+/// The gateway's key, and the weida peers that it trusts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IdentitySettings {
+    /// A PEM file with the private key, and without `cert_file` also a self-signed certificate.
+    pub key_file: PathBuf,
+    /// A PEM file with a certificate chain from an authority.
+    pub cert_file: Option<PathBuf>,
+    /// The trusted peers. If empty, listeners accept any key, and URLs must name their peer's key.
+    pub trust: Vec<TrustEntry>,
+}
+
+/// One entry of `identity.trust`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TrustEntry {
+    /// `sha256:HEX`: the peer with this public key.
+    Pin(Fingerprint),
+    /// `ca:PATH`: peers with a certificate from an authority in this PEM file.
+    Anchors(PathBuf),
+}
+
+/// The address of a listener: `127.0.0.1:1883` or `unix:/run/gateway.sock`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Bind {
+    /// An IP address and port.
+    Ip(SocketAddr),
+    /// The path of a Unix socket.
+    Unix(PathBuf),
+}
+
+impl Bind {
+    /// Returns the IP address and port.
+    #[must_use]
+    pub const fn ip(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Ip(address) => Some(*address),
+            Self::Unix(_) => None,
+        }
+    }
+
+    /// Returns whether only this machine can reach the address.
+    #[must_use]
+    pub const fn is_local(&self) -> bool {
+        match self {
+            Self::Ip(address) => address.ip().is_loopback(),
+            Self::Unix(_) => true,
+        }
+    }
+
+    /// Reads the one address in the `bind` key of `section`, and reports what is wrong with it.
+    ///
+    /// Host names other than `localhost` are rejected, so that DNS never decides what is exposed.
+    pub fn check(
+        addresses: &[String],
+        allow_unix: bool,
+        section: &super::Section,
+        out: &mut super::Diagnostics,
+    ) -> Option<Self> {
+        let mut fail = |code, message: String, help: &str| {
+            out.error(code, section.value("bind"), message, help);
+            None
+        };
+        let [text] = addresses else {
+            let help = "write one address, and add a `[[listener]]` for each other one";
+            return fail(
+                "E005",
+                "`bind` must be exactly one address".to_owned(),
+                help,
+            );
+        };
+        match text.parse() {
+            Ok(Self::Unix(_)) if !allow_unix => fail(
+                "E020",
+                "Unix sockets are not supported here".to_owned(),
+                "use `127.0.0.1:PORT`, which only this machine can reach",
+            ),
+            Ok(Self::Unix(path)) => {
+                let resolved = section.resolve_path(&path);
+                let max = weida_core::MAX_SOCKET_PATH_BYTES;
+                if path.as_os_str().is_empty() || resolved.as_os_str().len() > max {
+                    let message = format!("the path in {text:?} must have 1 to {max} bytes");
+                    return fail(
+                        "E020",
+                        message,
+                        "use a short path: `unix:/run/weida/clients.sock`",
+                    );
+                }
+                Some(Self::Unix(resolved))
+            }
+            Ok(address) => Some(address),
+            Err(_) => {
+                let port = text
+                    .rsplit(':')
+                    .next()
+                    .filter(|port| port.parse::<u16>().is_ok());
+                let port = port.unwrap_or("PORT");
+                let help = format!(
+                    "write `bind = \"127.0.0.1:{port}\"` for this machine only, or `\"0.0.0.0:{port}\"` for all interfaces"
+                );
+                fail(
+                    "E020",
+                    format!("{text:?} is not an IP address with a port"),
+                    &help,
+                )
+            }
+        }
+    }
+}
+
+impl fmt::Display for Bind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(address) => address.fmt(f),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+impl FromStr for Bind {
+    type Err = AddrParseError;
+
+    fn from_str(text: &str) -> Result<Self, AddrParseError> {
+        match (text.strip_prefix("unix:"), text.strip_prefix("localhost:")) {
+            (Some(path), _) => Ok(Self::Unix(path.into())),
+            (None, Some(port)) => format!("127.0.0.1:{port}").parse().map(Self::Ip),
+            (None, None) => text.parse().map(Self::Ip),
+        }
+    }
+}

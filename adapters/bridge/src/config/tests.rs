@@ -1,0 +1,198 @@
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Deserialize;
+use smart_default::SmartDefault;
+
+use super::testing::section;
+use super::*;
+
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+struct Required {
+    /// The address.
+    url: OneOrMany<String>,
+    /// The name.
+    name: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+struct Optional {
+    #[default(Count::new(64))]
+    window: Count<1, 100>,
+    timeout: Option<Time<1, HOUR>>,
+    sizes: Vec<Size<0, MIB>>,
+    password: Option<Secret>,
+    inner: Option<Required>,
+}
+
+fn parse<T: Config>(toml: &str) -> (Option<T>, Vec<(&'static str, usize)>) {
+    let mut out = Diagnostics::default();
+    let value = section(toml).parse(&mut out);
+    (
+        value,
+        out.iter().map(|entry| (entry.code, entry.line)).collect(),
+    )
+}
+
+#[test]
+fn every_error_of_a_table_is_reported_and_replaced_by_the_default() {
+    let (table, found) =
+        parse::<Optional>("window = 0\ntimeout = 5\nsizes = ['1KiB', true]\nwindw = 1");
+    assert_eq!(found, [("E007", 1), ("E006", 2), ("E005", 3), ("E003", 4)]);
+    assert_eq!(
+        table,
+        Some(Optional {
+            sizes: vec![Size::new(KIB)],
+            ..Optional::default()
+        })
+    );
+}
+
+#[test]
+fn all_missing_keys_are_reported_unless_misspelled_or_invalid() {
+    assert_eq!(parse::<Optional>("inner = {}").1, [("E009", 1); 2]);
+    assert_eq!(
+        parse::<Required>("ulr = 'a'\nname = 7"),
+        (None, vec![("E003", 1), ("E005", 2)])
+    );
+}
+
+#[test]
+fn structs_share_a_table() {
+    let (mut reader, mut out) = (
+        section("url = 'a'\nname = 'b'\nwindow = 2").reader(),
+        Diagnostics::default(),
+    );
+    assert_eq!(*reader.read::<Required>(&mut out).unwrap().url, ["a"]);
+    assert_eq!(reader.read::<Optional>(&mut out).unwrap().window.get(), 2);
+    reader.finish(&mut out);
+    assert!(out.is_empty());
+}
+
+#[test]
+fn only_secrets_have_env_and_file_forms() {
+    let (table, found) = parse::<Optional>("password_env = 'PATH'\nwindow_env = 'PATH'");
+    assert_eq!(
+        table.unwrap().password.unwrap().expose(),
+        std::env::var("PATH").unwrap()
+    );
+    assert_eq!(found, [("E003", 2)]);
+    assert_eq!(parse::<Optional>("password = 'a'").1, [("W001", 1)]);
+    assert_eq!(
+        parse::<Optional>("password_env = 'A'\npassword = 'a'").1,
+        [("E012", 1)]
+    );
+    assert_eq!(
+        parse::<Optional>("password_file = '/none'").1,
+        [("E013", 1)]
+    );
+}
+
+#[test]
+fn schema_lists_keys_in_declaration_order() {
+    let keys = schema::keys(&schema::ordered::<Optional>(), "");
+    let keys: Vec<&str> = keys.iter().map(|(_, key)| key.as_str()).collect();
+    assert_eq!(
+        keys.join(" "),
+        "window timeout sizes password password_env password_file inner url name"
+    );
+}
+
+#[test]
+fn old_and_new_name_together_are_an_error() {
+    let mut out = Diagnostics::default();
+    let route = legacy::upgrade(
+        &section("set.meta.a = 'b'\nkey = 'a'\nordering_key = 'b'"),
+        "route",
+        None,
+        &mut out,
+    );
+    assert_eq!(
+        (route.text("headers.set.a"), route.has("set")),
+        (Some("b"), false)
+    );
+    assert_eq!(out.entries()[0].code, "E010");
+}
+
+#[test]
+fn diagnostics_beyond_the_limit_are_only_counted() {
+    let mut out = Diagnostics::default();
+    for number in 0..20_000 {
+        out.error("E003", Location::default(), number.to_string(), "remove it");
+    }
+    out.warning("W001", Location::default(), "last", "remove it");
+    assert_eq!(
+        (out.entries().len(), out.error_count(), out.warning_count()),
+        (1000, 20_000, 1)
+    );
+    assert!(out.to_text(false).ends_with("and 19901 more\n"));
+    assert_eq!(out.strict().error_count(), 20_001);
+}
+
+#[test]
+fn excerpt_counts_characters_and_has_no_control_characters() {
+    let (path, mut out) = (Path::new("a.toml"), Diagnostics::default());
+    Document::new(path).add_file(path, "\r\n'ä' = '\x1b[2J'".as_bytes(), &mut out);
+    assert_eq!((out.entries()[0].line, out.entries()[0].col), (2, 8));
+    assert!(!out.to_text(false).contains('\x1b'));
+}
+
+#[test]
+fn secrets_are_masked_in_source_lines() {
+    for (line, shown) in [
+        (
+            "admin = { token = 'x', n = 1 }",
+            "admin = { token = '*', n = 1 }",
+        ),
+        (r#"password = "a\"b" # c"#, r#"password = "****" # c"#),
+        (r#""token"="no end"#, r#""token"="******"#),
+        (
+            "url = ['a://u:p:w@a', 'a://b']",
+            "url = ['a://u:***@a', 'a://b']",
+        ),
+    ] {
+        assert_eq!(mask::mask_line(line), shown);
+    }
+    for line in [
+        "token_file = 'a'",
+        "a = 'a://h:1/a@b'",
+        "a = 'weida://sha256:ab@h'",
+        "token =",
+    ] {
+        assert_eq!(mask::mask_line(line), line);
+    }
+}
+
+#[test]
+fn sizes_and_durations_need_a_unit() {
+    assert_eq!(parse_duration("1h 30m"), Ok(Duration::from_secs(5400)));
+    assert_eq!(parse_duration("1.5"), Err(UnitError::Missing));
+    assert_eq!(["64KB", "2 GiB"].map(parse_size), [Ok(64_000), Ok(2 * GIB)]);
+    assert_eq!(parse_size("99999999999999TiB"), Err(UnitError::TooLarge));
+    for invalid in ["", "KiB", "1.5MiB", "1kib", "-1B"] {
+        assert_eq!(parse_size(invalid), Err(UnitError::Malformed("size")));
+    }
+    for bytes in [0, 1000, KIB, 3 * GIB] {
+        assert_eq!(parse_size(&format_size(bytes)), Ok(bytes));
+    }
+}
+
+#[test]
+fn only_regular_files_within_the_limit_are_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let (pipe, file) = (folder.path().join("pipe"), folder.path().join("file"));
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    for path in [Path::new("/dev/zero"), &pipe, folder.path()] {
+        assert!(files::read_small(path, 8).is_err(), "{path:?}");
+    }
+    std::fs::write(&file, "12345678").unwrap();
+    assert_eq!(files::read_small(&file, 8).unwrap(), b"12345678");
+    assert!(files::read_small(&file, 7).is_err());
+}

@@ -1,0 +1,298 @@
+//! The adapter for existing MQTT brokers. Each has its own [`MqttClient`].
+
+use std::sync::Arc;
+
+use tracing::error;
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
+    GraphNode, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan, SinkCaps,
+    SourceCaps, Support, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics};
+use weida_bridge::{Adapter, Component, ComponentContext};
+use weida_net::{BrokerUrl, check};
+
+use crate::acl::intersects;
+use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
+use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
+use crate::config::{BrokerOptions, BrokerSourceConfig, SinkConfig, VersionChoice, filter};
+
+const NOT_CONNECTED: &str = "the broker was not reached yet";
+
+/// The adapter for a `[[broker]]` with an `mqtt://` or `mqtts://` URL.
+#[derive(Debug)]
+pub struct MqttBroker;
+
+impl Adapter for MqttBroker {
+    const PROTOCOL: &'static str = "mqtt";
+    const TITLE: &'static str = "MQTT";
+    const SCHEMES: &'static [&'static str] = &[URLS.plain_scheme, URLS.tls_scheme];
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = BrokerSourceConfig;
+    type Sink = SinkConfig;
+    type Component = MqttClient;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (common, mqtt, section) = (&instance.common, &instance.options.mqtt, &instance.section);
+        check::broker(&URLS, common, common.password.is_some(), section, out);
+        let mut check_text = |key, text: &Option<String>, is_valid: fn(&str) -> bool, help| {
+            if text.as_deref().is_some_and(|text| !is_valid(text)) {
+                let message = format!("the value of `{key}` is not valid in an MQTT packet");
+                out.error("E035", section.value(key), message, help);
+            }
+        };
+        check_text(
+            "username",
+            &common.username,
+            |text| UserName::parse(text).is_ok(),
+            "use at most 65535 bytes, without NUL",
+        );
+        check_text(
+            "mqtt.client_id",
+            &mqtt.client_id,
+            // The number of a connection must still fit behind it.
+            |text| (1..=65_530).contains(&text.len()) && ClientId::parse(text).is_ok(),
+            "use 1 to 65530 bytes, without NUL",
+        );
+        check_text(
+            "mqtt.availability",
+            &mqtt.availability,
+            |text| TopicName::parse(text).is_ok(),
+            "use a topic without `+` and `#`, such as \"gateway/status\"",
+        );
+        let mut warn_unused = |key: &str, cause: &str| {
+            if section.has(key) {
+                let message = format!("`{key}` has no effect with `{cause}`");
+                out.warning("W015", section.key(key), message, format!("remove `{key}`"));
+            }
+        };
+        if mqtt.version == VersionChoice::V311 {
+            for key in [
+                "mqtt.session_expiry",
+                "mqtt.retain_as_published",
+                "mqtt.no_local",
+                "mqtt.follow_redirect",
+            ] {
+                warn_unused(key, "version = \"3.1.1\"");
+            }
+        } else if mqtt.clean_start {
+            warn_unused("mqtt.session_expiry", "clean_start = true");
+        }
+        InstanceCaps::default()
+    }
+
+    fn source_exchange(_: &BrokerSourceConfig, _: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _: &EndContext<'_, Self>) -> Exchange {
+        super::sink_exchange(sink)
+    }
+
+    fn source_caps(
+        source: &mut BrokerSourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        check_requests(cx, out);
+        let share_help = "remove `$share/GROUP/` from the filter, and add `shared = \"GROUP\"`";
+        let filters = filter::check_all(&source.topic, cx.section, share_help, out);
+        if let Some(group) = &source.shared {
+            check_shared(group, &filters, cx, out);
+        }
+        let mut caps = SourceCaps {
+            // A paused route would make the broker discard messages for all routes.
+            dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
+            node: GraphNode::Broker(cx.instance().name.to_string()),
+            until_connected: Some(NOT_CONNECTED),
+            ..super::source_caps(filters, source.qos.as_u8())
+        };
+        if cx.instance().options.mqtt.clean_start {
+            let reason = "with `clean_start`, the broker discards queued messages at every connect";
+            caps.redelivers = Support::No(reason);
+        }
+        caps
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        check_requests(cx, out);
+        let mut caps = SinkCaps {
+            node: GraphNode::Broker(cx.instance().name.to_string()),
+            until_connected: Some(NOT_CONNECTED),
+            ..super::sink_caps(sink)
+        };
+        if caps.reliable.is_yes() {
+            caps.max_ack.1 = "an MQTT broker only acknowledges the packet";
+        }
+        let mqtt = &cx.instance().options.mqtt;
+        if mqtt.version != VersionChoice::V5 && mqtt.connections.get() > 1 {
+            // A connection restores the marks only of the messages that it published itself.
+            caps.loop_marks = Support::No(
+                "MQTT 3.1.1 cannot mark messages across several `mqtt.connections`; set \
+                 `mqtt.version = \"5\"`",
+            );
+        }
+        caps
+    }
+
+    fn receive_same(one: &BrokerSourceConfig, other: &BrokerSourceConfig) -> bool {
+        one == other && one.shared.is_none()
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], _: &mut Diagnostics) {
+        let mut servers = Vec::new();
+        let brokers = specs.iter_mut().flat_map(|spec| &mut spec.instances);
+        for broker in brokers.filter(|broker| broker.options.mqtt.client_id.is_none()) {
+            let urls = urls(&broker.common);
+            broker.options.shares_server = urls.iter().any(|url| servers.contains(url));
+            servers.extend(urls);
+        }
+    }
+
+    fn same_settings(_: &GatewaySettings, _: &GatewaySettings) -> bool {
+        true
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(MqttClient, Task), ComponentError> {
+        let (client, task) = MqttClient::new(&config(spec), &cx).await?;
+        let broker = Arc::clone(&spec.instance().name);
+        let task = Task::new(async move |shutdown| {
+            task.run(shutdown).await.map_err(|error| {
+                let error = ComponentError::from(error);
+                error!(code = "MQT004", %broker, err = %error, "MQTT client stopped unexpectedly");
+                error
+            })
+        });
+        Ok((client, task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        let result = Box::pin(client::probe(&broker(spec.instance()))).await;
+        let result = result.map(|version| format!("connected, MQTT {version}"));
+        vec![ProbeResult {
+            route: None,
+            result,
+        }]
+    }
+}
+
+impl Component<MqttBroker> for MqttClient {
+    fn plan_reload(&self, _: &mut ReloadPlan<'_, MqttBroker>) -> Reload {
+        Reload::InPlace
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, MqttBroker>,
+        cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        if plan.is_unchanged() {
+            return Ok(None);
+        }
+        let kept = plan
+            .current
+            .routes()
+            .filter(|route| !plan.renewed.contains(route));
+        let apply = self.prepare(&config(plan.next), &cx, kept.cloned().collect())?;
+        Ok(Some(Box::new(apply)))
+    }
+
+    fn removed(&self, routes_moved: bool) {
+        if routes_moved {
+            self.abandon_in_flight();
+        }
+    }
+}
+
+/// Rejects a request route at an MQTT 3.1.1 broker, which has no Response Topic.
+fn check_requests(cx: &EndContext<'_, MqttBroker>, out: &mut Diagnostics) {
+    let broker = cx.instance();
+    if cx.scope.is_request && broker.options.mqtt.version == VersionChoice::V311 {
+        let message = format!(
+            "requests need MQTT 5, but broker `{}` uses 3.1.1",
+            broker.name
+        );
+        let help = "set `mqtt.version = \"5\"` for that broker, or use a one-way route";
+        out.error("E031", cx.section.key("broker"), message, help);
+    }
+}
+
+fn check_shared(
+    group: &str,
+    filters: &[String],
+    cx: &EndContext<'_, MqttBroker>,
+    out: &mut Diagnostics,
+) {
+    if group.contains('/') || TopicFilter::parse(&format!("$share/{group}/#")).is_err() {
+        let message = format!("{group:?} is not a valid name for a shared subscription");
+        let help = "use 1 to 64 bytes without `/`, `+` and `#`";
+        out.error("E035", cx.section.value("shared"), message, help);
+    }
+    // The broker chooses a member for each filter separately, so no member can detect a duplicate.
+    for (index, second) in filters.iter().enumerate() {
+        let mut earlier = filters[..index].iter();
+        if let Some(first) = earlier.find(|first| intersects(first.as_bytes(), second.as_bytes())) {
+            let message = format!(
+                "{first:?} and {second:?} overlap, so the shared subscription would deliver some \
+                 messages twice"
+            );
+            let help = "change the filters so that no topic matches both, or remove `shared`";
+            out.error("E035", cx.section.item("topic", index), message, help);
+        }
+    }
+}
+
+fn urls(config: &BrokerConfig) -> Vec<BrokerUrl> {
+    config
+        .url
+        .iter()
+        .filter_map(|text| URLS.parse(text).ok())
+        .collect()
+}
+
+fn broker(instance: &Instance<MqttBroker>) -> Broker {
+    Broker {
+        reconnect: instance.common.reconnect.into(),
+        common: instance.common.clone(),
+        options: instance.options.clone(),
+        ..Broker::new(&instance.name, urls(&instance.common))
+    }
+}
+
+fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
+    let sources = spec.sources.iter().map(|source| BrokerSource {
+        route: source.spec.source_route(),
+        filters: filter::parse_all(&source.config.topic, source.config.shared.as_deref()),
+        qos: source.config.qos.as_u8(),
+        max_pending_replies: source.spec.max_pending_replies,
+        is_two_way: source.spec.is_two_way,
+    });
+    let sinks = spec.sinks.iter().map(|sink| BrokerSink {
+        route: sink.spec.sink_route(),
+        to: sink.config.clone(),
+        // A broker may have consumers that are not subscribers, such as a rule engine, so by
+        // default its PUBACK is a delivery.
+        needs_subscriber: sink.spec.sets_on_unroutable && !sink.spec.carries_dead_letters,
+    });
+    ClientConfig {
+        broker: broker(spec.instance()),
+        sources: sources.collect(),
+        sinks: sinks.collect(),
+        drain_timeout: spec.settings.drain_timeout,
+    }
+}

@@ -1,0 +1,281 @@
+//! The adapter for MQTT listeners. One [`MqttServer`] serves all of them.
+
+use std::cmp::Reverse;
+
+use tracing::{error, warn};
+use weida_bridge::adapter::{
+    ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
+    Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
+    Task, WatchedCounter,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{Diagnostics, KIB, ListenerConfig};
+use weida_bridge::{Adapter, BoxFuture, Component, ComponentContext, Level};
+
+use super::validate;
+use crate::config::{
+    AuthMethod, Bind, Config, DEFAULT_MAX_SESSIONS, EgressRoute, FixedLimits, Grant, GrantFilter,
+    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, SinkConfig, filter,
+};
+use crate::{MqttServer, PreparedConfig, metrics};
+
+/// The memory of a session outside `limits.max_held_bytes`: its task, tables and small buffers.
+const SESSION_BYTES: u64 = 48 * KIB;
+/// The additional memory of a TLS connection, which buffers whole records in both directions.
+const TLS_BYTES: u64 = 48 * KIB;
+
+/// The adapter for a `[[listener]]` with `protocol = "mqtt"`.
+#[derive(Debug)]
+pub struct MqttListener;
+
+impl Adapter for MqttListener {
+    const PROTOCOL: &'static str = "mqtt";
+    const TITLE: &'static str = "MQTT";
+    const SHARED: bool = true;
+    const ACL_KEYS: &'static [&'static str] = &["client_id", "retain", "will", "rate", "ordered"];
+    const WATCHED: &'static [WatchedCounter] = &[
+        WatchedCounter {
+            metric: metrics::PUBLISH,
+            labels: &[("dir", "ingress"), ("result", "no_subscriber")],
+            log: |listener, messages| {
+                warn!(
+                    code = "MQT002",
+                    listener, messages, "published messages matched no route or subscriber"
+                );
+            },
+        },
+        WatchedCounter {
+            metric: metrics::QUEUE_DROPPED,
+            labels: &[],
+            log: |listener, copies| {
+                warn!(
+                    code = "MQT003",
+                    listener, copies, "dropped messages for a slow MQTT client"
+                );
+            },
+        },
+    ];
+
+    type Role = ListenerConfig;
+    type Options = ListenerOptions;
+    type Source = ListenerSourceConfig;
+    type Sink = SinkConfig;
+    type Component = MqttServer;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let bind = Bind::check(&instance.common.bind, true, &instance.section, out);
+        // The parsed form has the resolved path of a Unix socket.
+        instance.common.bind = Vec::from_iter(bind.iter().map(Bind::to_string)).into();
+        validate::listener(instance, settings, out);
+        let kinds = instance.common.auth.iter().flat_map(|method| match method {
+            AuthMethod::Password | AuthMethod::Scram => &[PrincipalKind::User][..],
+            AuthMethod::ClientCert => &[PrincipalKind::Cert, PrincipalKind::CertSubject],
+            AuthMethod::UnixPeer => &[PrincipalKind::Uid],
+            AuthMethod::Anonymous => &[PrincipalKind::Anonymous],
+        });
+        InstanceCaps {
+            addresses: bind.into_iter().collect(),
+            principals: kinds.copied().collect(),
+            default_max_sessions: Some(DEFAULT_MAX_SESSIONS),
+            ..InstanceCaps::default()
+        }
+    }
+
+    fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
+        GrantFilter::parse(pattern).map(drop).map_err(|error| {
+            ComponentError::new(format!("{pattern:?} is not a valid MQTT filter: {error}"))
+                .with_help(filter::help_for_invalid(pattern))
+        })
+    }
+
+    fn source_exchange(_: &ListenerSourceConfig, _: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _: &EndContext<'_, Self>) -> Exchange {
+        super::sink_exchange(sink)
+    }
+
+    fn source_caps(
+        source: &mut ListenerSourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        let share_help = "remove `$share/GROUP/`; a route receives every matching message";
+        let filters = filter::check_all(&source.topic, cx.section, share_help, out);
+        validate::filters_fit(source, cx, out);
+        let mut methods = cx.instance().common.auth.iter();
+        SourceCaps {
+            has_logins: methods
+                .any(|method| !matches!(method, AuthMethod::Anonymous | AuthMethod::UnixPeer)),
+            node: node(cx.instance()),
+            ..super::source_caps(filters, source.qos.as_u8())
+        }
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        validate::sink_fits(sink, cx, out);
+        let mut caps = super::sink_caps(sink);
+        caps.node = node(cx.instance());
+        if caps.reliable.is_yes() {
+            // The queues of persistent sessions are in the store.
+            caps.acks_from_store = true;
+            caps.max_ack = (Level::Stored, "an MQTT client only acknowledges the packet");
+        }
+        caps
+    }
+
+    fn receive_same(one: &ListenerSourceConfig, other: &ListenerSourceConfig) -> bool {
+        one == other
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for spec in specs {
+            validate::groups(spec, out);
+            validate::acl(&spec.acl, out);
+            validate::message_sizes(spec, out);
+        }
+    }
+
+    fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
+        let limits = &spec.settings.limits;
+        let mut listeners = Vec::from_iter(spec.instances.iter().map(|instance| &instance.common));
+        // The worst case has as many TLS sessions as possible.
+        listeners.sort_by_key(|listener| Reverse(listener.tls.is_some()));
+        let mut sessions_left = limits.max_sessions.as_u64();
+        let mut total = limits.max_held_bytes.as_u64() + limits.max_retained_bytes.as_u64();
+        for listener in listeners {
+            let configured = listener.max_sessions.map(|count| count.as_u64());
+            let sessions = configured.unwrap_or(sessions_left).min(sessions_left);
+            sessions_left -= sessions;
+            total += sessions * (SESSION_BYTES + TLS_BYTES * u64::from(listener.tls.is_some()));
+        }
+        total
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(MqttServer, Task), ComponentError> {
+        let (server, task) = MqttServer::new(&config(spec), &cx).await?;
+        let task = Task::new(async move |shutdown| {
+            let result = Box::pin(task.run(shutdown)).await;
+            result.map(drop).map_err(|error| {
+                let error = ComponentError::from(error);
+                error!(code = "MQT001", err = %error, "MQTT listeners stopped unexpectedly");
+                error
+            })
+        });
+        Ok((server, task))
+    }
+}
+
+impl Component<MqttListener> for MqttServer {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, MqttListener>) -> Reload {
+        // A running sink has a copy of these settings of its listener.
+        let settings = |spec: &ComponentSpec<MqttListener>, name: &str| {
+            let listener = spec
+                .instances
+                .iter()
+                .find(|listener| *listener.name == *name)?;
+            Some((
+                listener.common.max_message_bytes,
+                listener.options.mqtt.retain,
+            ))
+        };
+        for sink in &plan.next.sinks {
+            if settings(plan.current, &sink.instance) != settings(plan.next, &sink.instance) {
+                plan.renewed.insert(sink.spec.route.id.clone());
+            }
+        }
+        Reload::InPlace
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, MqttListener>,
+        cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        Ok(Some(Box::new(self.prepare(&config(plan.next), &cx)?)))
+    }
+
+    fn local_addresses(&self) -> Vec<(std::sync::Arc<str>, Bind)> {
+        self.addresses()
+    }
+
+    fn sessions(&self) -> Vec<ClientSession> {
+        self.session_table().list()
+    }
+
+    fn end_session(&self, number: u64, purge: bool) -> bool {
+        self.session_table().kill(number, purge)
+    }
+
+    fn is_persisting(&self) -> bool {
+        self.session_table().journal().condition() != crate::session::Condition::Failing
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        let listeners = self.metrics().into_iter();
+        let incidents = listeners.map(|(listener, metrics)| Incident {
+            code: "subscriber_queue_full",
+            subject: listener,
+            message: "an MQTT subscriber missed messages because its queue was full; see \
+                      mqtt.queue_messages",
+            count: metrics.queue_overflows(),
+        });
+        incidents.collect()
+    }
+}
+
+impl PreparedReload for PreparedConfig {
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(self.apply())
+    }
+}
+
+/// Returns the listener's group. Groups of different tenants are separate.
+fn node(listener: &Instance<MqttListener>) -> GraphNode {
+    let tenant = listener.common.tenant.as_deref().unwrap_or_default();
+    GraphNode::Local(format!("mqtt:{tenant}/{}", listener.options.mqtt.group))
+}
+
+fn config(spec: &ComponentSpec<MqttListener>) -> Config {
+    let listeners = spec.instances.iter().filter_map(|instance| {
+        Some(Listener {
+            name: instance.name.clone(),
+            bind: instance.common.bind.first()?.parse().ok()?,
+            common: instance.common.clone(),
+            options: instance.options.clone(),
+        })
+    });
+    let ingress = spec.sources.iter().map(|source| IngressRoute {
+        route: source.spec.route.clone(),
+        listener: source.instance.clone(),
+        filters: filter::parse_all(&source.config.topic, None),
+        qos_cap: source.config.qos.as_u8(),
+    });
+    let egress = spec.sinks.iter().map(|sink| EgressRoute {
+        route: sink.spec.sink_route(),
+        listener: sink.instance.clone(),
+        to: sink.config.clone(),
+    });
+    Config {
+        listeners: listeners.collect(),
+        ingress: ingress.collect(),
+        egress: egress.collect(),
+        grants: spec.acl.iter().map(Grant::from).collect(),
+        credentials: spec.settings.credentials.clone(),
+        limits: spec.settings.limits.clone(),
+        fixed: FixedLimits::default(),
+        drain_timeout: spec.settings.drain_timeout,
+    }
+}

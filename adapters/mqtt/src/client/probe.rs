@@ -1,0 +1,63 @@
+//! Tests the connection to a broker, for `check --connect` and `init`.
+
+use weida_bridge::adapter::ComponentError;
+use weida_net::{BrokerUrl, DisconnectKind};
+
+use super::config::Broker;
+use super::dial::{Dial, Tcp};
+use super::end::End;
+use super::greet::{connect, greet, version_name};
+use crate::codec::{ClientId, Connect, ReasonCode, Version};
+use crate::config::VersionChoice;
+use crate::io::{WriteBuffer, close};
+
+/// Logs in at the first address that accepts, and returns the protocol version.
+///
+/// The connection has a random client ID, no session and no will, so it cannot disturb a gateway
+/// that is running.
+pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentError> {
+    let versions: &[Version] = match broker.options.mqtt.version {
+        VersionChoice::Auto => &[Version::V5, Version::V311],
+        VersionChoice::V5 => &[Version::V5],
+        VersionChoice::V311 => &[Version::V311],
+    };
+    let client_id = ClientId::parse(&format!("weida-check-{:08x}", rand::random::<u32>()))?;
+    let mut failure = ComponentError::new("the broker has no address");
+    for url in &broker.urls {
+        for &version in versions {
+            let request = Connect {
+                will: None,
+                ..connect(broker, &client_id, version, false)
+            };
+            let Err(end) = Box::pin(log_in(broker, url, request)).await else {
+                return Ok(version_name(version));
+            };
+            failure = ComponentError::new(format!("{} ({url})", end.disconnect()));
+            if end.is_login_rejected() {
+                let help = "check `username` and the password of this broker";
+                return Err(failure.with_help(help));
+            }
+            let may_be_version = end.code == Some(ReasonCode::UnsupportedProtocolVersion)
+                || end.kind == DisconnectKind::Handshake;
+            if !may_be_version {
+                break;
+            }
+        }
+    }
+    Err(failure)
+}
+
+async fn log_in(broker: &Broker, url: &BrokerUrl, request: Connect) -> Result<(), End> {
+    let stream = Tcp.dial(broker, url).await.map_err(|error| End {
+        detail: error.detail,
+        ..End::new(error.kind, error.reason)
+    })?;
+    let mut opened = greet(stream, broker, request, 0).await?;
+    let mut write = WriteBuffer::default();
+    if let Some(disconnect) = opened.connection.close(ReasonCode::Success) {
+        // The login has succeeded even if the broker never reads this.
+        let _: Result<usize, _> = opened.connection.write(&disconnect, write.control());
+    }
+    close(opened.stream, write).await;
+    Ok(())
+}

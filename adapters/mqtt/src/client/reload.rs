@@ -1,0 +1,118 @@
+//! Reloads a running client. A link applies the change between two connections, and keeps its
+//! session and unfinished exchanges.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::{ComponentContext, RouteId};
+
+use super::config::{Broker, ClientConfig};
+use super::connector::{MqttClient, needs_session};
+use super::plan::Subscriptions;
+use crate::bridge::{Assignment, BrokerEnds};
+
+/// The next configuration of a link.
+pub(super) struct Update {
+    pub(super) broker: Arc<Broker>,
+    pub(super) subscriptions: Subscriptions,
+    pub(super) ends: BrokerEnds,
+    pub(super) max_message_bytes: usize,
+    /// Whether a route needs a persistent session.
+    pub(super) keeps: bool,
+}
+
+/// The updates that a link has yet to apply. None may be skipped, because each one holds only the
+/// sinks that changed.
+#[derive(Default)]
+pub(super) struct Updates {
+    queue: Mutex<VecDeque<Update>>,
+    added: Notify,
+    is_abandoned: AtomicBool,
+}
+
+impl Updates {
+    pub(super) fn take(&self) -> Option<Update> {
+        self.queue().pop_front()
+    }
+
+    /// Completes when there is an update to take. Cancel safe.
+    pub(super) async fn available(&self) {
+        while self.queue().is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// See [`MqttClient::abandon_in_flight`].
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Acquire)
+    }
+
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Update>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MqttClient {
+    /// Prepares the next configuration, and returns the function that applies it by reconnecting.
+    ///
+    /// The `unchanged` routes keep their handles. All others take theirs from `cx`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change needs a restart, or if `cx` lacks a route.
+    pub fn prepare(
+        &self,
+        config: &ClientConfig,
+        cx: &ComponentContext,
+        unchanged: Vec<RouteId>,
+    ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
+        let (broker, mqtt) = (&config.broker, &config.broker.options.mqtt);
+        let needs_restart = |key: &str, reason| {
+            Err(ComponentError::needs_restart(
+                format!("broker.{}{key}", broker.name),
+                reason,
+            ))
+        };
+        let keeps = needs_session(&config.sources, &config.sinks);
+        if mqtt.connections.get() != 1 || self.updates.len() != 1 {
+            let reason = "its routes are distributed over several `mqtt.connections`";
+            return needs_restart("", reason);
+        }
+        if mqtt.client_id != self.client_id {
+            return needs_restart(".mqtt.client_id", "it names the session at the broker");
+        }
+        if keeps && !self.may_keep {
+            return needs_restart("", "a route is the first to need a persistent session");
+        }
+        let assignment = Assignment {
+            sources: config.sources.clone(),
+            sinks: config.sinks.clone(),
+            other_sources: Vec::new(),
+            unchanged,
+        };
+        let (ends, subscriptions) = BrokerEnds::new(cx, broker, &self.metrics, 0, assignment)?;
+        let update = Update {
+            broker: Arc::new(broker.clone()),
+            subscriptions,
+            ends,
+            max_message_bytes: config.max_message_bytes(),
+            keeps,
+        };
+        let updates = Arc::clone(&self.updates[0]);
+        Ok(move || {
+            updates.queue().push_back(update);
+            updates.added.notify_one();
+        })
+    }
+
+    /// Makes the coming shutdown delete the messages in flight from the store, because their routes
+    /// now deliver them to another broker.
+    pub fn abandon_in_flight(&self) {
+        for updates in &self.updates {
+            updates.is_abandoned.store(true, Ordering::Release);
+        }
+    }
+}

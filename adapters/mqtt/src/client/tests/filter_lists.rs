@@ -1,0 +1,98 @@
+//! Routes with several filters, at a broker that sends one copy per matching subscription.
+
+use weida_bridge::Outcome;
+
+use super::peer::id;
+use super::*;
+use crate::client::subscription_id;
+use crate::codec::{Ack, Packet, QoS, ReasonCode};
+
+fn route_with(filters: &[&str]) -> Vec<BrokerSource> {
+    let mut route = source("in", "#", 1);
+    route.filters = filters
+        .iter()
+        .map(|text| TopicFilter::parse(text).unwrap())
+        .collect();
+    vec![route]
+}
+
+/// Sends one copy that names the subscriptions of `filters`, and waits for its PUBACK.
+async fn deliver(peer: &mut Peer, topic: &str, filters: &[&str]) {
+    let mut publish = peer::publish(topic, "x", QoS::AtLeastOnce, 1);
+    let ids = filters
+        .iter()
+        .map(|text| subscription_id(&TopicFilter::parse(text).unwrap()));
+    publish.properties.subscription_ids = ids.collect();
+    peer.write(&Packet::Publish(publish)).await;
+    let puback = Packet::PubAck(Ack::new(id(1), ReasonCode::Success));
+    assert_eq!(peer.next().await, Some(puback));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_matches_several_filters_crosses_once() {
+    let fabric = MemoryFabric::new();
+    let probe = fabric.add_ingress("in", Outcome::Receipt);
+    let sources = route_with(&["plant/#", "+/alarm"]);
+    let mut world = World::start(broker(), fabric, sources, Vec::new());
+    let mut peer = world.connected(false).await;
+    peer.settle().await;
+    assert_eq!(
+        (peer.subscribes.len(), world.fabric.state_of("in")),
+        (2, CONNECTED)
+    );
+
+    deliver(&mut peer, "plant/alarm", &["plant/#"]).await;
+    deliver(&mut peer, "plant/alarm", &["+/alarm"]).await;
+    assert_eq!(probe.seen(), 1);
+    deliver(&mut peer, "plant/alarm", &["+/alarm", "plant/#"]).await;
+    deliver(&mut peer, "plant/temp", &["plant/#"]).await;
+    deliver(&mut peer, "yard/alarm", &["+/alarm"]).await;
+    assert_eq!((probe.seen(), world.fabric.counters("in").received), (4, 4));
+    world.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_an_older_filter_survives_adding_one_and_a_restart() {
+    for [old, new] in [["plant/#", "+/alarm"], ["+/alarm", "plant/#"]] {
+        let (store, fabric) = (
+            Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
+            MemoryFabric::new(),
+        );
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let start = async |filters: &[&str]| {
+            World::start_on(
+                &store,
+                broker(),
+                fabric.clone(),
+                route_with(filters),
+                Vec::new(),
+            )
+            .await
+        };
+        let mut world = start(&[old]).await;
+        let mut peer = world.connected(false).await;
+        peer.settle().await;
+        world.reload(route_with(&[new, old]), Vec::new(), &[]);
+        let mut peer = world.connected(true).await;
+        peer.settle().await;
+        deliver(&mut peer, "plant/alarm", &[old]).await;
+        world.kill().await;
+
+        let mut world = start(&[new, old]).await;
+        let mut peer = world.connected(true).await;
+        peer.settle().await;
+        deliver(&mut peer, "plant/alarm", &[old]).await;
+        deliver(&mut peer, "plant/alarm", &[new]).await;
+        assert_eq!(probe.seen(), 2);
+
+        world.reload(route_with(&[new]), Vec::new(), &[]);
+        let mut peer = world.connected(true).await;
+        let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
+            panic!("the removed filter is still subscribed");
+        };
+        assert_eq!(unsubscribe.filters.iter().count(), 1);
+        deliver(&mut peer, "plant/alarm", &[new]).await;
+        assert_eq!(probe.seen(), 3);
+        world.kill().await;
+    }
+}

@@ -1,0 +1,86 @@
+//! The keys of a `[[broker]]` with an MQTT URL.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::config::{Count, HOUR, SECOND, Time, YEAR};
+
+use super::listener::choice;
+
+/// The keys of an MQTT broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct BrokerOptions {
+    /// Further MQTT settings.
+    pub mqtt: BrokerMqtt,
+    /// How long the broker may acknowledge nothing before the routes report it. The gateway then
+    /// reconnects only if the broker has skipped a message or a subscription, or pings are off.
+    #[default(Time::new(20 * SECOND))]
+    pub stall_timeout: Time<100, HOUR>,
+    /// Whether an earlier table would use the same default client ID at the same server.
+    #[serde(skip)]
+    pub shares_server: bool,
+}
+
+/// The `mqtt` table of a broker.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct BrokerMqtt {
+    /// The client ID, which names the session at the broker. The default is the ID of the stored
+    /// session with this broker, or else `weida-` and the gateway's ID.
+    pub client_id: Option<String>,
+    /// The protocol version.
+    pub version: VersionChoice,
+    /// How long the broker keeps messages while the gateway is disconnected. MQTT 5 only.
+    #[default(Time::new(HOUR))]
+    pub session_expiry: Time<SECOND, YEAR>,
+    /// Discards the session at every connect, which makes routes from the broker at-most-once.
+    pub clean_start: bool,
+    /// The interval of pings. `"0s"` turns them off.
+    #[default(Time::new(30 * SECOND))]
+    pub keep_alive: Time<0, { 65_535 * SECOND }>,
+    /// A topic for a retained `online` or `offline` message.
+    pub availability: Option<String>,
+    /// The most unacknowledged messages from the broker. MQTT 5 only.
+    #[default(Count::new(256))]
+    pub receive_maximum: Count<1, 65_535>,
+    /// The number of connections that share the routes. Their client IDs end in `-1`, `-2`, ...
+    #[default(Count::new(1))]
+    pub connections: Count<1, 64>,
+    /// What happens to a route whose QoS the broker does not support.
+    pub qos_cap: QosCap,
+    /// After an outage, forwards the deletion of retained messages that have disappeared.
+    pub retain_sync: bool,
+    /// Asks the broker to keep the RETAIN flag of live messages. MQTT 5 only.
+    #[default(true)]
+    pub retain_as_published: bool,
+    /// Asks the broker not to send the gateway's own messages back. This saves traffic, but no
+    /// route can then read what another route wrote. MQTT 5 only.
+    pub no_local: bool,
+    /// Connects to the server that the broker names in a redirect. MQTT 5 only.
+    pub follow_redirect: bool,
+}
+
+choice! {
+    /// The MQTT version of a broker connection.
+    VersionChoice {
+        /// MQTT 5, or MQTT 3.1.1 if the broker does not support it.
+        Auto,
+        /// MQTT 5 only.
+        #[serde(rename = "5")]
+        V5,
+        /// MQTT 3.1.1 only.
+        #[serde(rename = "3.1.1")]
+        V311,
+    }
+}
+
+choice! {
+    /// What happens to a route whose QoS is above the broker's maximum.
+    QosCap {
+        /// The route does not run, and reports why.
+        Refuse,
+        /// The route runs at the broker's QoS.
+        Lower,
+    }
+}

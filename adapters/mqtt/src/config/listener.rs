@@ -1,0 +1,290 @@
+//! The keys of a `[[listener]]` with `protocol = "mqtt"`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::auth::PrincipalPattern;
+use weida_bridge::config::{Count, GIB, HOUR, KIB, MIB, Parsed, SECOND, Size, Time, YEAR};
+
+use super::{ProxyProtocol, SessionExpiry};
+
+/// The keys of an MQTT listener.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct ListenerOptions {
+    /// The longest time that a session lasts without its client, or `"never"`. The default is 1 h,
+    /// or 0 s if the store does not sync or `auth` has `anonymous` without `anonymous_sessions`.
+    pub session_expiry_max: Option<SessionExpiry>,
+    /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
+    /// same client ID then gets the session's messages.
+    pub anonymous_sessions: bool,
+    /// The longest keep-alive interval that a client gets.
+    #[default(Time::new(1200 * SECOND))]
+    pub keep_alive_max: Time<SECOND, { 65_535 * SECOND }>,
+    /// The IP addresses of load balancers that send a PROXY v2 header.
+    pub proxy_protocol: ProxyProtocol,
+    /// Whether different principals can use the same client ID.
+    pub client_id_scope: ClientIdScope,
+    /// What happens to a rejected PUBLISH of an MQTT 3.1.1 client, which has no error codes.
+    pub v3_deny_action: V3DenyAction,
+    /// Further MQTT settings.
+    pub mqtt: ListenerMqtt,
+}
+
+/// The `mqtt` table of a listener.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct ListenerMqtt {
+    /// Serves MQTT over WebSocket instead of plain MQTT. Write `{}` for the defaults.
+    pub websocket: Option<WebSocket>,
+    /// The most messages of QoS 1 and 2 in one session's queue.
+    #[default(Count::new(1000))]
+    pub queue_messages: Count<1, 1_000_000>,
+    /// The total size of those messages.
+    #[default(Size::new(8 * MIB))]
+    pub queue_bytes: Size<KIB, GIB>,
+    /// What happens to a message for a full queue.
+    pub queue_full: QueueFull,
+    /// The principals whose full queue may block publishers, with `queue_full = "block"`. For all
+    /// others, the newest message is dropped.
+    pub queue_block_for: Vec<Parsed<PrincipalPattern>>,
+    /// Also queues QoS 0 messages for disconnected clients.
+    pub queue_qos0: bool,
+    /// Listeners of one group share their sessions, and their clients can exchange messages.
+    #[default("default".to_owned())]
+    pub group: String,
+    /// Sends messages only to routes, and never from client to client.
+    pub routes_only: bool,
+    /// Accepts and delivers retained messages.
+    #[default(true)]
+    pub retain: bool,
+    /// The highest QoS.
+    #[default(Count::new(2))]
+    pub max_qos: Count<0, 2>,
+    /// Publishes statistics under `$SYS/gateway/`.
+    pub sys_topics: bool,
+    /// The most unacknowledged messages from one client.
+    #[default(Count::new(64))]
+    pub receive_maximum: Count<1, 65_535>,
+    /// The most unacknowledged messages to one client. The default is 64, or 20 for MQTT 3.1.1.
+    pub max_inflight_out: Option<Count<1, 65_534>>,
+    /// Whether sessions can outlast their connections.
+    pub sessions: SessionRetention,
+    /// What such sessions survive.
+    pub durable_sessions: DurableSessions,
+    /// The session expiry of MQTT 3.1.1 clients without Clean Session. The default is
+    /// `session_expiry_max`.
+    pub v3_session_expiry: Option<SessionExpiry>,
+    /// What a shutdown does with the wills of sessions that survive it.
+    pub will_on_shutdown: WillOnShutdown,
+    /// Which member of a shared subscription gets a message.
+    pub share_strategy: ShareStrategy,
+    /// When a member's unacknowledged QoS 1 messages go to the other members.
+    pub reassign: Reassign,
+    /// Gives each client its own response topics under `$reply/`.
+    pub response_information: bool,
+    /// The most topic aliases in each direction.
+    #[default(Count::new(16))]
+    pub topic_alias_max: Count<0, 65_535>,
+    /// The longest topic or filter, in bytes.
+    #[default(Count::new(1024))]
+    pub max_topic_bytes: Count<1, 65_535>,
+    /// The most levels in a topic or filter.
+    #[default(Count::new(32))]
+    pub max_levels: Count<1, 128>,
+    /// The longest client ID, in bytes.
+    #[default(Count::new(128))]
+    pub max_client_id_bytes: Count<23, 65_535>,
+    /// What a keep-alive interval of 0 means.
+    pub keep_alive_zero: KeepAliveZero,
+    /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing.
+    #[default(Time::new(HOUR))]
+    pub idle_max: Time<SECOND, YEAR>,
+    /// How long a client may read nothing while data waits for it.
+    #[default(Time::new(30 * SECOND))]
+    pub write_stall: Time<100, HOUR>,
+    /// The total size of the QoS 0 messages that wait for one client. The oldest are dropped first.
+    #[default(Size::new(256 * KIB))]
+    pub write_buffer: Size<{ 4 * KIB }, GIB>,
+    /// How long a QoS 0 message waits for a full route before it is dropped.
+    #[default(Time::new(SECOND))]
+    pub qos0_block: Time<0, HOUR>,
+    /// What happens to a QoS 0 message that the ACL denies.
+    pub qos0_refusal: Qos0Refusal,
+    /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
+    pub qos2_transient_dedup: TransientDedup,
+    /// At startup, deletes the retained messages that their publishers may no longer retain.
+    #[default(true)]
+    pub check_retain_source: bool,
+    /// Rejects control characters and noncharacters in strings.
+    #[default(true)]
+    pub strict_utf8: bool,
+    /// Rejects a payload that is marked as UTF-8 but is not valid UTF-8.
+    pub validate_payload_utf8: bool,
+}
+
+/// The HTTP requests that may upgrade to MQTT.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct WebSocket {
+    /// The URL paths to serve.
+    #[default(vec!["/mqtt".into()])]
+    pub paths: Vec<Box<str>>,
+    /// The origins that browsers may connect from, such as `https://ui.example`, or `*` for all.
+    /// The listener's own origin needs no entry if it uses HTTPS, an IP address or `localhost`.
+    pub origins: Vec<Box<str>>,
+}
+
+/// Declares an enum whose values are kebab-case words. The first one is the default.
+macro_rules! choice {
+    ($(#[$doc:meta])* $name:ident { $($variants:tt)+ }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum $name {
+            #[default]
+            $($variants)+
+        }
+    };
+}
+
+pub(super) use choice;
+
+choice! {
+    /// The scope in which a client ID is unique.
+    ClientIdScope {
+        /// While a session exists, other principals cannot use its client ID.
+        Global,
+        /// Each principal has its own client IDs.
+        Principal,
+    }
+}
+
+choice! {
+    /// What happens to a rejected PUBLISH of an MQTT 3.1.1 client.
+    V3DenyAction {
+        /// The connection is closed.
+        Close,
+        /// The message is acknowledged, dropped and counted.
+        Drop,
+    }
+}
+
+choice! {
+    /// What happens to a message for a session whose queue is full.
+    QueueFull {
+        /// The new message is dropped.
+        DropNewest,
+        /// The oldest unsent message is dropped.
+        DropOldest,
+        /// Like `drop-oldest`, but QoS 0 messages are dropped first.
+        DropOldestQos0First,
+        /// The session ends, which tells its client that it has missed messages.
+        EndSession,
+        /// The publisher waits up to 10 s for its acknowledgement. See `queue_block_for`.
+        Block,
+    }
+}
+
+impl QueueFull {
+    /// Returns the value of the metric label `policy`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::DropNewest => "drop-newest",
+            Self::DropOldest => "drop-oldest",
+            Self::DropOldestQos0First => "drop-oldest-qos0-first",
+            Self::EndSession => "end-session",
+            Self::Block => "block",
+        }
+    }
+}
+
+choice! {
+    /// Whether sessions can outlast their connections.
+    SessionRetention {
+        /// They can, up to `session_expiry_max`.
+        Kept,
+        /// Every session ends with its connection.
+        Never,
+    }
+}
+
+choice! {
+    /// What a session without a connection survives.
+    DurableSessions {
+        /// A restart and a power failure. The store must sync.
+        Store,
+        /// A restart. The store need not sync.
+        BestEffort,
+        /// Neither. It ends with the process.
+        Process,
+    }
+}
+
+choice! {
+    /// What a shutdown does with wills.
+    WillOnShutdown {
+        /// They are published if their clients do not reconnect after the next start.
+        Keep,
+        /// They are published immediately.
+        Publish,
+    }
+}
+
+choice! {
+    /// How a shared subscription chooses among the members that can take a message.
+    ShareStrategy {
+        /// The member with the fewest unacknowledged messages.
+        LeastInflight,
+        /// Each member in turn.
+        RoundRobin,
+        /// A random member.
+        Random,
+        /// The same member, for as long as it can take messages.
+        Sticky,
+        /// The same member for each topic.
+        HashTopic,
+        /// The same member for each publisher.
+        HashClient,
+    }
+}
+
+choice! {
+    /// When a shared subscription gives a member's unacknowledged QoS 1 messages to the others.
+    Reassign {
+        /// When the member's session ends.
+        OnSessionEnd,
+        /// When the member disconnects. This is sooner, but can cause duplicates.
+        OnDisconnect,
+    }
+}
+
+choice! {
+    /// What a keep-alive interval of 0 means.
+    KeepAliveZero {
+        /// An MQTT 5 client gets `keep_alive_max` instead.
+        Replace,
+        /// The connection has no keep-alive timeout.
+        Allow,
+    }
+}
+
+choice! {
+    /// What happens to a QoS 0 message that the ACL denies.
+    Qos0Refusal {
+        /// It is dropped and counted.
+        Drop,
+        /// The client is disconnected.
+        Disconnect,
+    }
+}
+
+choice! {
+    /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
+    TransientDedup {
+        /// In the session.
+        Memory,
+        /// In the store, which detects duplicates across connections but costs a sync per message.
+        Durable,
+    }
+}

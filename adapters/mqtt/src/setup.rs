@@ -1,0 +1,76 @@
+//! How the `init` and `bridge` commands describe an MQTT broker.
+
+use weida_bridge::adapter::setup::{
+    BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, ListenerSetup, Question,
+    UrlScheme, shell_word,
+};
+
+pub(crate) const SETUP: BrokerSetup = BrokerSetup {
+    name: "mqtt",
+    product: "MQTT broker",
+    example: "mqtt://HOST",
+    schemes: &[
+        UrlScheme::plain("mqtt", 1883),
+        UrlScheme::tls("mqtts", 8883),
+    ],
+    has_path: false,
+    has_login: true,
+    // An MQTT 3.1.1 CONNECT for a clean session without a client ID, and any CONNACK.
+    greeting: Some(Greeting {
+        request: b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x05\x00\x00",
+        response: b"\x20",
+    }),
+    // Loop detection needs the user properties of MQTT 5.
+    broker_keys: |reads, writes| match reads && writes {
+        true => "mqtt = { version = \"5\" }\n",
+        false => "",
+    },
+    source: EndSetup {
+        keys: &[(Field::Topic, "topic")],
+        needs: &[Field::Topic],
+        complete: |_| {},
+        questions: &[Question::new(
+            Field::Topic,
+            "Topic filter to read, such as plant/# (# reads everything)",
+        )],
+        client: |target| {
+            let (options, payload) = (options(target), ClientTarget::PAYLOAD);
+            Some(format!("mosquitto_pub {options} -m {payload} -q 1"))
+        },
+    },
+    sink: EndSetup {
+        keys: &[(Field::Topic, "topic")],
+        needs: &[],
+        complete: |_| {},
+        questions: &[Question::new(
+            Field::Topic,
+            "Topic to publish to, such as site/{topic} (empty keeps each message's topic)",
+        )],
+        client: |target| Some(format!("mosquitto_sub {} -v", options(target))),
+    },
+    join: JoinSetup {
+        field: Field::Topic,
+        default: Some("#"),
+        has_copies: true,
+        source_keys: &[],
+        sink_keys: Some(|_| Vec::new()),
+        peer_keys: &[],
+    },
+    listener: Some(ListenerSetup {
+        flag: "serve-mqtt",
+        port: 1884,
+        client_image: "eclipse-mosquitto:2",
+    }),
+    clients: "the package mosquitto-clients",
+};
+
+fn options(target: &ClientTarget<'_>) -> String {
+    let ClientTarget { host, port, .. } = target;
+    let tls = if target.tls {
+        " --tls-use-os-certs"
+    } else {
+        ""
+    };
+    let (login, topic) = (target.login_flags("-u", "-P"), shell_word(target.topic));
+    format!("-h {host} -p {port}{tls}{login} -t {topic}")
+}

@@ -1,0 +1,158 @@
+//! Hands the stored sessions to the components that own them.
+//!
+//! The store is read once for all components. A component that a reload builds again reads it
+//! again, after its predecessor has written its last changes.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::{ComponentContext, StoreError};
+
+use super::brokers::{StoredBroker, broker_of};
+use super::group::Bodies;
+use super::load::{Loaded, Stored};
+use super::writer::Writer;
+
+/// How long a component waits for its predecessor to shut down.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state that all MQTT components of a process share.
+#[derive(Debug, Default)]
+struct Registry {
+    /// What the first read found and no component has taken yet.
+    initial: OnceCell<Mutex<Stored>>,
+    /// One permit for the rows of each broker, and one under `None` for those of the listeners.
+    owners: Mutex<HashMap<Option<Arc<str>>, Arc<Semaphore>>>,
+    has_started: AtomicBool,
+}
+
+/// The exclusive right to write the rows of the listeners, or of one broker.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    registry: Arc<Registry>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Lease {
+    /// Runs `writer` until `stop`, and then releases the rows.
+    pub(crate) async fn write(
+        self,
+        writer: &Arc<Writer>,
+        bodies: Bodies,
+        stop: CancellationToken,
+    ) -> Result<(), StoreError> {
+        // All components are built before the first one runs, so the rest has no owner.
+        if !self.registry.has_started.swap(true, Ordering::Relaxed) {
+            let initial = self.registry.initial.get();
+            let sessions = initial.map_or(0, |initial| lock(initial).left.brokers.len());
+            if sessions > 0 {
+                warn!(
+                    code = "MQT006",
+                    sessions,
+                    "the store contains sessions for brokers that are no longer configured"
+                );
+            }
+        }
+        writer.run(bodies, stop).await
+    }
+}
+
+/// Returns the sessions and retained messages of the listeners, or `None` without a store.
+pub(crate) async fn lease_listeners(
+    cx: &ComponentContext,
+) -> Result<Option<(Stored, Lease)>, ComponentError> {
+    lease(cx, None, |stored| {
+        let brokers = std::mem::take(&mut stored.left.brokers);
+        let rest = Loaded {
+            brokers,
+            ..Loaded::default()
+        };
+        Stored {
+            writer: Arc::new(stored.writer.for_listeners(&cx.metrics)),
+            bodies: std::mem::take(&mut stored.bodies),
+            left: std::mem::replace(&mut stored.left, rest),
+        }
+    })
+    .await
+}
+
+/// Returns the sessions with one broker, or `None` without a store.
+pub(crate) async fn lease_broker(
+    cx: &ComponentContext,
+    broker: &Arc<str>,
+) -> Result<Option<(StoredBroker, Lease)>, ComponentError> {
+    lease(cx, Some(Arc::clone(broker)), |stored| {
+        let all = &mut stored.left.brokers;
+        let own = all.extract_if(.., |session| broker_of(&session.row) == Some(broker));
+        StoredBroker {
+            sessions: own.collect(),
+            writer: Arc::new(stored.writer.for_broker()),
+        }
+    })
+    .await
+}
+
+async fn lease<T>(
+    cx: &ComponentContext,
+    owner: Option<Arc<str>>,
+    take: impl FnOnce(&mut Stored) -> T,
+) -> Result<Option<(T, Lease)>, ComponentError> {
+    let Some(store) = &cx.process.store else {
+        return Ok(None);
+    };
+    let unreadable = |error| {
+        let cause = ComponentError::from(error).message;
+        ComponentError::new(format!(
+            "cannot read the MQTT sessions from the store: {cause}"
+        ))
+    };
+    let registry = cx.shared::<Registry>();
+    let load = async || {
+        Box::pin(Stored::load(Arc::clone(store)))
+            .await
+            .map(Mutex::new)
+    };
+    let initial = registry
+        .initial
+        .get_or_try_init(load)
+        .await
+        .map_err(unreadable)?;
+    let (is_first, semaphore) = {
+        let mut owners = lock(&registry.owners);
+        let is_first = !owners.contains_key(&owner);
+        let semaphore = owners
+            .entry(owner)
+            .or_insert_with(|| Arc::new(Semaphore::new(1)));
+        (is_first, Arc::clone(semaphore))
+    };
+    let Ok(Ok(permit)) = timeout(PREDECESSOR_TIMEOUT, semaphore.acquire_owned()).await else {
+        let message = "the MQTT component that an earlier reload removed is still shutting down";
+        return Err(ComponentError::new(message).with_help("wait a few seconds, and reload again"));
+    };
+    let taken = match is_first {
+        true => take(&mut lock(initial)),
+        false => take(
+            &mut Box::pin(Stored::reread(Arc::clone(store)))
+                .await
+                .map_err(unreadable)?,
+        ),
+    };
+    Ok(Some((
+        taken,
+        Lease {
+            registry,
+            _permit: permit,
+        },
+    )))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,224 @@
+//! The checks and derived values of MQTT tables, through the gateway's interface.
+
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_bridge::Adapter;
+use weida_bridge::adapter::{
+    ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, SourceCaps,
+};
+use weida_bridge::config::Diagnostics;
+use weida_bridge::config::testing::section;
+use weida_mqtt::config::{Config, DurableSessions, Listener, SessionExpiry};
+use weida_mqtt::{MqttBroker, MqttListener, MqttServer};
+
+const LISTENER: &str = "bind = '127.0.0.1:0'\nauth = ['anonymous']\n";
+const BROKER: &str = "url = 'mqtt://localhost'\n";
+
+fn settings() -> GatewaySettings {
+    GatewaySettings {
+        store_is_durable: true,
+        store_syncs: true,
+        ..GatewaySettings::default()
+    }
+}
+
+fn instance<A: Adapter>(
+    toml: &str,
+    settings: &GatewaySettings,
+    out: &mut Diagnostics,
+) -> Instance<A> {
+    let section = section(toml);
+    let mut reader = section.reader();
+    let (common, options) = (reader.read(out).unwrap(), reader.read(out).unwrap());
+    reader.finish(out);
+    let mut instance = Instance {
+        name: "x".into(),
+        common,
+        options,
+        section,
+    };
+    A::check_instance(&mut instance, settings, out);
+    instance
+}
+
+fn spec<A: Adapter>(tables: &[&str], out: &mut Diagnostics) -> ComponentSpec<A> {
+    ComponentSpec {
+        disabled_sources: Vec::new(),
+        instances: tables
+            .iter()
+            .map(|toml| instance(toml, &settings(), out))
+            .collect(),
+        sources: Vec::new(),
+        sinks: Vec::new(),
+        acl: Vec::new(),
+        settings: Arc::new(settings()),
+    }
+}
+
+fn source<A: Adapter>(table: &str, from: &str) -> (SourceCaps, Diagnostics) {
+    let (settings, section, mut out) = (settings(), section(from), Diagnostics::default());
+    let instance = instance::<A>(table, &settings, &mut out);
+    let scope = EndScope {
+        route: "r",
+        is_request: false,
+        source: None,
+        listeners: &[],
+        settings: &settings,
+    };
+    let cx = EndContext {
+        instances: vec![&instance],
+        section: &section,
+        scope,
+    };
+    let caps = A::source_caps(&mut section.parse(&mut out).unwrap(), &cx, &mut out);
+    (caps, out)
+}
+
+fn codes(out: &Diagnostics) -> Vec<&'static str> {
+    out.iter().map(|diagnostic| diagnostic.code).collect()
+}
+
+#[test]
+fn invalid_listener_settings_are_reported() {
+    for (keys, expected) in [
+        ("proxy_protocol = false", &[][..]),
+        ("proxy_protocol = ['10.0.0.5']\nmqtt.websocket = {}", &[]),
+        ("proxy_protocol = true", &["E005"]),
+        ("max_message_bytes = '256MiB'", &["E007"]),
+        (
+            "mqtt = { receive_maximum = 0, max_qos = 3 }",
+            &["E007", "E007"],
+        ),
+        ("mqtt.queue_full = 'block'", &["E009"]),
+        ("mqtt.queue_full = 'drop-oldest-qos0-first'", &[]),
+        ("mqtt.queue_block_for = ['user:a']", &["W015"]),
+        (
+            "mqtt.websocket = { paths = ['mqtt'], origins = ['ui.example'] }",
+            &["E020", "E020"],
+        ),
+        ("session_expiry_max = 'never'", &["E055"]),
+        ("session_expiry_max = 60", &["E006"]),
+        ("session_expiry_max = '1d'\nanonymous_sessions = true", &[]),
+    ] {
+        let mut out = Diagnostics::default();
+        instance::<MqttListener>(&format!("{LISTENER}{keys}"), &settings(), &mut out);
+        assert_eq!(codes(&out), expected, "{keys}: {}", out.to_text(false));
+    }
+}
+
+#[test]
+fn default_session_expiry_follows_the_store() {
+    let (table, mut out) = (
+        format!("{LISTENER}anonymous_sessions = true"),
+        Diagnostics::default(),
+    );
+    let synced = instance::<MqttListener>(&table, &settings(), &mut out).options;
+    let hour = SessionExpiry::After(Duration::from_secs(3600));
+    assert_eq!(synced.session_expiry_max, Some(hour));
+    let in_memory = instance::<MqttListener>(&table, &GatewaySettings::default(), &mut out).options;
+    assert_eq!(in_memory.session_expiry_max, Some(SessionExpiry::ZERO));
+    assert_eq!(in_memory.mqtt.durable_sessions, DurableSessions::Process);
+    assert!(out.is_empty());
+}
+
+#[test]
+fn listeners_of_one_group_must_agree() {
+    for (keys, expected) in [("", &["E029"][..]), ("mqtt.group = 'other'", &[])] {
+        let mut out = Diagnostics::default();
+        let second = format!("{LISTENER}mqtt.routes_only = true\n{keys}");
+        MqttListener::validate(&mut [spec(&[LISTENER, &second], &mut out)], &mut out);
+        assert_eq!(codes(&out), expected);
+    }
+}
+
+#[test]
+fn foreign_wildcards_get_the_corrected_filter() {
+    for (filter, code, corrected) in [
+        ("plant.>", "W022", "plant/#"),
+        ("plant/*", "W022", "plant/+"),
+        ("plant.*", "W022", "plant/+"),
+        ("plant.#", "E035", "plant/#"),
+    ] {
+        let (_, out) = source::<MqttBroker>(BROKER, &format!("topic = '{filter}'"));
+        assert_eq!(codes(&out), [code]);
+        assert!(
+            out.entries()[0].help.contains(&format!("{corrected:?}")),
+            "{filter}"
+        );
+    }
+    let mut out = Diagnostics::default();
+    let mut spec = spec::<MqttListener>(&[LISTENER], &mut out);
+    let rule = "principals = ['anonymous']\npublish = ['plant.>']\nsubscribe = ['*', '#']";
+    spec.acl.extend(section(rule).parse(&mut out));
+    MqttListener::validate(&mut [spec], &mut out);
+    assert_eq!(codes(&out), ["W022"]);
+}
+
+#[test]
+fn a_source_takes_a_list_of_filters() {
+    let from = "topic = ['plant/#', '+/alarm']";
+    let (caps, out) = source::<MqttListener>(LISTENER, from);
+    assert_eq!((caps.filters.len(), codes(&out)), (2, vec![]));
+    let (_, out) = source::<MqttBroker>(BROKER, &format!("{from}\nshared = 'g'"));
+    assert_eq!(
+        codes(&out),
+        ["E035"],
+        "a shared subscription cannot detect duplicates"
+    );
+    let (_, out) = source::<MqttListener>(&format!("{LISTENER}mqtt.max_levels = 1"), from);
+    assert_eq!(codes(&out), ["W015"], "`+/alarm` needs two levels");
+}
+
+#[test]
+fn two_tables_for_one_server_get_different_client_ids() {
+    let mut out = Diagnostics::default();
+    let tables = [
+        BROKER,
+        "url = 'mqtt://elsewhere'",
+        "url = 'mqtt://localhost:1883'",
+    ];
+    let mut specs = tables.map(|table| spec::<MqttBroker>(&[table], &mut out));
+    MqttBroker::validate(&mut specs, &mut out);
+    let shares = specs.map(|spec| spec.instance().options.shares_server);
+    assert_eq!(shares, [false, false, true]);
+}
+
+#[tokio::test]
+async fn probe_logs_in_without_taking_over_the_session() {
+    use weida_mqtt::config::{AuthMethod, Grant};
+
+    let config = Config {
+        listeners: vec![Listener::new(
+            "l",
+            "127.0.0.1:0".parse().unwrap(),
+            AuthMethod::Anonymous,
+        )],
+        grants: vec![Grant {
+            principals: vec!["anonymous".parse().unwrap()],
+            ..Grant::default()
+        }],
+        ..Config::default()
+    };
+    let cx = weida_bridge::MemoryFabric::new().context();
+    let (server, task) = MqttServer::new(&config, &cx).await.unwrap();
+    let (address, metrics) = (server.addresses().remove(0).1, server.metrics().remove(0).1);
+    let table = format!("url = 'mqtt://{address}'\nmqtt.client_id = 'gw'");
+    let spec = spec::<MqttBroker>(&[&table], &mut Diagnostics::default());
+    let (_, client) = MqttBroker::build(&spec, cx.clone()).await.unwrap();
+    let stop = tokio_util::sync::CancellationToken::new();
+    let mut tasks = tokio::task::JoinSet::new();
+    let (for_server, for_client) = (stop.clone(), stop.clone());
+    tasks.spawn(async { drop(task.run(for_server).await) });
+    tasks.spawn(async { drop(client.run(for_client).await) });
+    let is_connected = || cx.status.snapshot().connects == 1;
+    assert!(weida_testkit::eventually(is_connected, Duration::from_secs(10)).await);
+
+    let results = MqttBroker::probe(&spec).await;
+    assert_eq!(results[0].result.as_deref(), Ok("connected, MQTT 5"));
+    assert_eq!(metrics.takeovers_same.get(), 0);
+    stop.cancel();
+    tasks.join_all().await;
+}

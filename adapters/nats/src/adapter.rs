@@ -1,0 +1,216 @@
+//! The [`Adapter`] for NATS brokers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, error, error_span, field};
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::{
+    Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Subscriptions,
+    Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
+use weida_bridge::{RouteId, Scope};
+
+use crate::bridge::{self, Idle, Work};
+use crate::client::{self, Broker, RouteConnector};
+use crate::config::{
+    BrokerOptions, SinkConfig, SourceConfig, assign_default_consumers, check_sources,
+};
+use crate::metrics::BrokerMetrics;
+
+/// The highest `max_payload` that a server accepts.
+const MAX_PAYLOAD: usize = 64 << 20;
+/// The time that connections get to close after `drain_timeout`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Connects routes to a NATS server or cluster, each over a connection of its own.
+///
+/// A reload that changes the broker or one of its routes restarts all of its connections.
+#[derive(Debug)]
+pub struct NatsAdapter;
+
+impl Adapter for NatsAdapter {
+    const PROTOCOL: &'static str = "nats";
+    const TITLE: &'static str = "NATS";
+    const SCHEMES: &'static [&'static str] = &["nats", "tls"];
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
+    const QUIET_CRATES: &'static [&'static str] = &["async_nats"];
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = ();
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (common, section) = (&instance.common, &instance.section);
+        instance.options.check(common, section, out);
+        InstanceCaps::default()
+    }
+
+    fn source_exchange(source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match source.is_core() {
+            true => Exchange::Either,
+            false => Exchange::OneWay,
+        }
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        sink.exchange()
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        source.caps(cx, out)
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        sink.caps(cx, out)
+    }
+
+    fn subscriptions(
+        source: &SourceConfig,
+        caps: &SourceCaps,
+        sink: &SinkConfig,
+    ) -> Option<Subscriptions> {
+        source.subscriptions(caps, sink)
+    }
+
+    fn receive_same(one: &SourceConfig, other: &SourceConfig) -> bool {
+        one == other && one.is_core() && one.queue.is_none()
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        assign_default_consumers(specs);
+        for spec in &*specs {
+            check_sources(&spec.sources, out);
+            for route in spec.sinks.iter().map(|sink| &sink.spec) {
+                if route.sets_max_message_bytes && route.route.max_message_bytes > MAX_PAYLOAD {
+                    let limit = format_size(MAX_PAYLOAD as u64);
+                    let message = format!("NATS servers accept no messages above {limit}");
+                    let help = format!("set `max_message_bytes = \"{limit}\"`");
+                    out.warning(
+                        "W015",
+                        route.section.value("max_message_bytes"),
+                        message,
+                        help,
+                    );
+                }
+            }
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<((), Task), ComponentError> {
+        let broker = Arc::new(Broker::new(spec.instance())?);
+        let mut connections = Vec::new();
+        for end in &spec.sources {
+            let (route, work) = (
+                end.spec.route.id.clone(),
+                bridge::source(&cx, &broker, end)?,
+            );
+            connections.push((Some(route), describe_source(&end.config), work));
+        }
+        for end in &spec.sinks {
+            let (route, work) = (end.spec.route.id.clone(), bridge::sink(&cx, &broker, end)?);
+            connections.push((Some(route), describe_sink(&end.config), work));
+        }
+        if connections.is_empty() {
+            // A broker without routes still reports whether it can be reached.
+            connections.push((None, String::new(), Work::Nothing(Idle)));
+        }
+        let drain = spec.settings.drain_timeout;
+        let metrics =
+            BrokerMetrics::new(&cx.metrics.with_label("broker", &*broker.name), cx.status);
+        let task = Task::new(move |shutdown| run(broker, connections, metrics, drain, shutdown));
+        Ok(((), task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        Box::pin(client::probe(spec)).await
+    }
+}
+
+/// Keeps each connection open until `shutdown`, and then drains it.
+async fn run(
+    broker: Arc<Broker>,
+    connections: Vec<(Option<RouteId>, String, Work)>,
+    metrics: BrokerMetrics,
+    drain: Duration,
+    shutdown: CancellationToken,
+) -> Result<(), ComponentError> {
+    let mut scope = Scope::new(&shutdown, drain + CLOSE_TIMEOUT);
+    for (route, object, work) in connections {
+        let route = route.as_ref().map(field::display);
+        let span = error_span!("broker", broker = %broker.name, route);
+        let target = format!("broker {:?}{object}", broker.name);
+        let (broker, metrics, stop) = (Arc::clone(&broker), metrics.clone(), scope.token().clone());
+        let connector = RouteConnector::new(broker, target, metrics, drain, stop);
+        match work {
+            Work::Nothing(role) => scope.spawn(connector.run(role).instrument(span)),
+            Work::Subscribe(role) => scope.spawn(connector.run(*role).instrument(span)),
+            Work::Consume(role) => scope.spawn(connector.run(*role).instrument(span)),
+            Work::Watch(role) => scope.spawn(connector.run(*role).instrument(span)),
+            Work::Publish(role) => scope.spawn(connector.run(*role).instrument(span)),
+            Work::Request(role) => scope.spawn(connector.run(*role).instrument(span)),
+        };
+    }
+    // A connection also ends when a reload closes its route, which is not a failure.
+    let mut panicked = false;
+    while !shutdown.is_cancelled() && !panicked {
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => {}
+            Some(ended) = scope.join_next() => panicked = ended.is_err(),
+        }
+    }
+    if scope.finish().await.panicked > 0 || panicked {
+        error!(code = "NAT001", broker = %broker.name, "NATS connector stopped unexpectedly");
+        return Err(ComponentError::new(
+            "the task of a NATS connection panicked",
+        ));
+    }
+    Ok(())
+}
+
+/// Names what a source reads, for its route's status.
+fn describe_source(source: &SourceConfig) -> String {
+    match (&source.bucket, &source.stream, &source.consumer) {
+        (Some(bucket), ..) => format!(", bucket {bucket:?}"),
+        (None, Some(stream), Some(name)) => format!(", stream {stream:?}, consumer {name:?}"),
+        (None, Some(stream), None) => format!(", stream {stream:?}"),
+        (None, None, _) => {
+            let describe = |subject| format!(", subject \"{subject}\"");
+            source.subject.iter().map(describe).collect()
+        }
+    }
+}
+
+/// Names what a sink writes to, for its route's status.
+fn describe_sink(sink: &SinkConfig) -> String {
+    match (&sink.bucket, &sink.expect_stream) {
+        (Some(bucket), _) => format!(", bucket {bucket:?}"),
+        (None, Some(stream)) => format!(", stream {stream:?}"),
+        (None, None) => String::new(),
+    }
+}

@@ -1,0 +1,62 @@
+//! What all connections to one broker share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_bridge::adapter::{ComponentError, Instance};
+use weida_bridge::config::ClientTlsConfig;
+use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
+
+use super::login::Login;
+use super::role::Connect;
+use crate::NatsAdapter;
+use crate::config::{NatsOptions, URLS};
+use crate::metrics::BrokerMetrics;
+
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A server or cluster.
+#[derive(Debug)]
+pub(crate) struct Broker {
+    pub(crate) name: Arc<str>,
+    /// The configured servers. The pool also has the discovered ones.
+    pub(crate) urls: Vec<BrokerUrl>,
+    pub(crate) nats: NatsOptions,
+    pub(super) pool: ServerPool,
+    pub(super) login: Login,
+    pub(super) tls: Option<ClientTlsConfig>,
+    pub(super) connect_timeout: Duration,
+}
+
+impl Broker {
+    pub(crate) fn new(instance: &Instance<NatsAdapter>) -> Result<Self, ComponentError> {
+        let common = &instance.common;
+        let urls = common.url.iter().map(|url| URLS.parse(url));
+        let urls: Vec<_> = urls.collect::<Result<_, _>>()?;
+        let connect_timeout = common.connect_timeout.map(|timeout| timeout.get());
+        Ok(Self {
+            name: Arc::clone(&instance.name),
+            nats: instance.options.nats.clone(),
+            pool: ServerPool::new(urls.clone(), common.reconnect.into()),
+            urls,
+            login: Login::new(instance),
+            tls: common.tls.clone(),
+            connect_timeout: connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT),
+        })
+    }
+
+    /// Connects to one server and logs in, and adds the servers that it announces to the pool.
+    pub(super) async fn connect<C: Connect>(
+        &self,
+        url: &BrokerUrl,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<C, Disconnect> {
+        let connection = with_timeout(self.connect_timeout, C::open(self, url, metrics)).await?;
+        if self.nats.discover {
+            let announced = connection.facts().others.iter();
+            let parse = |server: &String| URLS.parse_authority(server, url.tls).ok();
+            self.pool.discover(announced.filter_map(parse));
+        }
+        Ok(connection)
+    }
+}

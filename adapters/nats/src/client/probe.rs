@@ -1,0 +1,359 @@
+//! Verifies a broker's login and the streams, consumers and buckets of its routes. It only reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::{ComponentError, ComponentSpec, ProbeResult, RouteEndSpec, RouteSpec};
+use weida_bridge::config::format_size;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::status::BrokerStatus;
+use weida_bridge::{GatewayId, Route};
+use weida_net::{Disconnect, DisconnectKind};
+
+use super::jetstream::{Api, ApiError, StreamOrigin, code};
+use super::role::Seat;
+use super::wire::{Facts, Unsent, Wire};
+use super::{Broker, reason};
+use crate::codec::{Subject, overlap};
+use crate::config::{SinkConfig, SourceConfig, Target};
+use crate::metrics::BrokerMetrics;
+use crate::{NATS, NatsAdapter};
+
+type Finding = Result<String, ComponentError>;
+
+/// Returns the result for the connection, followed by those of the routes.
+pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult> {
+    let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
+    let seat = Seat {
+        metrics: Arc::new(metrics),
+        stop: CancellationToken::new(),
+        drain: Duration::ZERO,
+        alone: true,
+    };
+    let route = None;
+    let (mut wire, found) = match connect(spec, &seat).await {
+        Ok(connected) => connected,
+        Err(error) => {
+            return vec![ProbeResult {
+                route,
+                result: Err(error),
+            }];
+        }
+    };
+    let mut results = vec![ProbeResult {
+        route,
+        result: Ok(found),
+    }];
+    let domain = spec.instance().options.nats.jetstream_domain.as_deref();
+    let server = Server {
+        api: Api::new(wire.line.clone(), domain),
+        facts: wire.facts.clone(),
+    };
+    let mut report = |route: &RouteSpec, found: Result<Option<Finding>, Disconnect>| {
+        let found = found.unwrap_or_else(|disconnect| Some(Err(disconnect.into())));
+        let route = Some(route.route.id.clone());
+        results.extend(found.map(|result| ProbeResult { route, result }));
+    };
+    for end in &spec.sources {
+        report(&end.spec, seat.attend(&mut wire, server.source(end)).await);
+    }
+    for end in &spec.sinks {
+        report(&end.spec, seat.attend(&mut wire, server.sink(end)).await);
+        report(&end.spec, Ok(server.payload_limit(&end.spec)));
+    }
+    results
+}
+
+/// Tries the configured servers in order, until one accepts or rejects the login.
+async fn connect(
+    spec: &ComponentSpec<NatsAdapter>,
+    seat: &Seat,
+) -> Result<(Wire, String), ComponentError> {
+    let broker = Broker::new(spec.instance())?;
+    let mut failure = ComponentError::from(reason::UNREACHABLE);
+    for url in &broker.urls {
+        let disconnect = match broker.connect::<Wire>(url, &seat.metrics).await {
+            Ok(wire) => {
+                let found = format!("connected, NATS {}", wire.facts.version);
+                return Ok((wire, found));
+            }
+            Err(disconnect) => disconnect,
+        };
+        let help = match disconnect.kind {
+            DisconnectKind::Refused => {
+                "give the broker the login that the server expects: `username` with \
+                 `password_env`, `token_env`, `nkey_seed_file` or `creds_file`"
+            }
+            DisconnectKind::Tls => {
+                "start `url` with tls://, and set `tls.ca_file` to the PEM file of the authority \
+                 that issued the server's certificate"
+            }
+            _ => "start the server, or correct `url`",
+        };
+        failure = ComponentError::new(format!("{disconnect} ({url})")).with_help(help);
+        if disconnect.kind == DisconnectKind::Refused {
+            break;
+        }
+    }
+    Err(failure)
+}
+
+/// A connected server.
+struct Server {
+    api: Api,
+    facts: Facts,
+}
+
+impl Server {
+    async fn source(&self, end: &RouteEndSpec<SourceConfig>) -> Option<Finding> {
+        if let Some(bucket) = &end.config.bucket {
+            return Some(self.bucket(bucket).await.unwrap_or_else(api_failure));
+        }
+        // The ID only names a default consumer, which is not looked up.
+        let origin = StreamOrigin::new(end, GatewayId::default())?;
+        Some(self.consumer(&origin).await.unwrap_or_else(api_failure))
+    }
+
+    async fn sink(&self, end: &RouteEndSpec<SinkConfig>) -> Option<Finding> {
+        let (object, found) = match end.config.target(end.spec.route.is_request) {
+            Target::Subject | Target::Ask(_) => return None,
+            Target::Get { bucket } => {
+                return Some(self.bucket(&bucket).await.unwrap_or_else(api_failure));
+            }
+            Target::Put { bucket } => (format!("bucket `{bucket}`"), self.bucket(&bucket).await),
+            Target::Stream { stream, .. } => {
+                let found = self.destination(&stream, &end.spec.route).await;
+                (format!("stream `{stream}`"), found)
+            }
+        };
+        Some(match found {
+            // Publishing does not need this permission.
+            Err(ApiError::Unsent(Unsent::Denied)) if self.facts.inbox => Ok(format!(
+                "{object} was not verified, because the user may not use the JetStream API"
+            )),
+            found => found.unwrap_or_else(api_failure),
+        })
+    }
+
+    /// Reports a route that is configured for larger messages than the server accepts.
+    fn payload_limit(&self, route: &RouteSpec) -> Option<Finding> {
+        let (needed, limit) = (route.route.max_message_bytes, self.facts.max_payload);
+        (route.sets_max_message_bytes && needed > limit).then(|| {
+            let (wanted, limit) = (format_size(needed as u64), format_size(limit as u64));
+            problem(
+                format!("the route allows messages of {wanted}, but the server accepts {limit}"),
+                format!(
+                    "set `max_message_bytes = \"{limit}\"` in the route, or \
+                     `max_payload: {needed}` in the server's configuration"
+                ),
+            )
+        })
+    }
+
+    /// Returns the configuration of a stream or consumer, or `None` after the error `missing`.
+    async fn config(&self, request: String, missing: u64) -> Result<Option<Value>, ApiError> {
+        if !self.facts.inbox {
+            return Err(Unsent::Denied.into());
+        }
+        match self.api.ask(&request, &json!({})).await {
+            Ok(info) => Ok(Some(info["config"].clone())),
+            Err(error) if error.is(missing) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn stream(&self, name: &str) -> Result<Option<Value>, ApiError> {
+        self.config(format!("STREAM.INFO.{name}"), code::NO_STREAM)
+            .await
+    }
+
+    async fn bucket(&self, name: &str) -> Result<Finding, ApiError> {
+        Ok(match self.stream(&format!("KV_{name}")).await? {
+            Some(_) => Ok(format!("bucket `{name}` exists")),
+            None => problem(
+                format!("bucket `{name}` does not exist"),
+                format!("create it with `nats kv add {name}`, or correct `bucket`"),
+            ),
+        })
+    }
+
+    async fn destination(&self, name: &str, route: &Route) -> Result<Finding, ApiError> {
+        let published = published_subjects(route);
+        let Some(stream) = self.stream(name).await? else {
+            let create = create_stream(name, &published);
+            return Ok(problem(
+                format!("stream `{name}` does not exist"),
+                format!("create it with {create}, or correct `expect_stream`"),
+            ));
+        };
+        Ok(match uncaptured(name, &stream, &published) {
+            None => Ok(format!("stream `{name}` exists")),
+            Some(error) => Err(error),
+        })
+    }
+
+    async fn consumer(&self, origin: &StreamOrigin) -> Result<Finding, ApiError> {
+        let (name, config) = (&origin.stream, &origin.config);
+        let texts = |subjects: &[Subject]| subjects.iter().map(Subject::to_string).collect();
+        let (filters, declared): (Vec<_>, Vec<_>) =
+            (texts(&origin.filters), texts(&config.stream_subjects));
+        if filters.len() > 1 && !self.facts.is_at_least(2, 10) {
+            return Ok(problem(
+                format!(
+                    "NATS {} allows one subject per consumer",
+                    self.facts.version
+                ),
+                "upgrade the server to 2.10, or write one route per subject".to_owned(),
+            ));
+        }
+        let Some(stream) = self.stream(name).await? else {
+            return Ok(match declared.is_empty() {
+                true => problem(
+                    format!("stream `{name}` does not exist"),
+                    format!(
+                        "create it with {}, or correct `stream`",
+                        create_stream(name, &filters)
+                    ),
+                ),
+                false => Ok(format!(
+                    "stream `{name}` does not exist yet; the gateway will create it"
+                )),
+            });
+        };
+        if !declared.is_empty() && stream["subjects"] != json!(declared) {
+            return Ok(problem(
+                format!("stream `{name}` has the subjects {}", stream["subjects"]),
+                "remove `stream_subjects`, or set it to those subjects".to_owned(),
+            ));
+        }
+        let has_other_subjects = ["mirror", "sources", "subject_transform"]
+            .iter()
+            .any(|key| !stream[key].is_null());
+        if let Some(error) = uncaptured(name, &stream, &filters).filter(|_| !has_other_subjects) {
+            return Ok(Err(error));
+        }
+        let Some(consumer) = &config.consumer else {
+            return Ok(Ok(format!(
+                "stream `{name}` exists; the gateway manages the consumer"
+            )));
+        };
+        let request = format!("CONSUMER.INFO.{name}.{consumer}");
+        let found = self.config(request, code::NO_CONSUMER).await?;
+        let object = format!("consumer `{consumer}` of stream `{name}`");
+        let (is_managed, ensure) = (
+            config.manages_consumer(),
+            "set `provision = \"ensure\"` in `from`",
+        );
+        let Some(found) = found else {
+            return Ok(match is_managed {
+                true => Ok(format!(
+                    "{object} does not exist yet; the gateway will create it"
+                )),
+                false => problem(
+                    format!("{object} does not exist"),
+                    format!("{ensure}, so that the gateway creates it"),
+                ),
+            });
+        };
+        let Some(difference) = origin.difference(&found) else {
+            return Ok(Ok(format!("{object} exists")));
+        };
+        let can_update = found["ack_policy"] == "explicit" && found["deliver_subject"].is_null();
+        let mismatch = format!("{object} does not match the route: {difference}");
+        Ok(match (can_update, is_managed) {
+            (true, true) => Ok(format!("{mismatch}; the gateway will update it")),
+            (true, false) => problem(
+                mismatch,
+                format!("{ensure}, so that the gateway updates it"),
+            ),
+            (false, _) => problem(
+                mismatch,
+                "remove `consumer` and `provision`, so that the gateway creates its own".to_owned(),
+            ),
+        })
+    }
+}
+
+fn problem(message: String, help: String) -> Finding {
+    Err(ComponentError::new(message).with_help(help))
+}
+
+fn api_failure(error: ApiError) -> Finding {
+    let help = match error {
+        ApiError::Unsent(Unsent::Denied) => {
+            "allow the user to publish to `$JS.API.>` and `$JS.ACK.>`, and to subscribe below \
+             `nats.inbox_prefix` (by default `_INBOX.>`)"
+        }
+        _ => "start the server with `--jetstream`, and check the broker's `nats.jetstream_domain`",
+    };
+    Err(ComponentError::from(Disconnect::from(error)).with_help(help))
+}
+
+/// Returns the command that creates a stream for `subjects`.
+fn create_stream(name: &str, subjects: &[String]) -> String {
+    // A stream that overlaps the JetStream API is rejected.
+    let has_prefix = |subject: &String| !subject.starts_with(['*', '>']);
+    let subjects = match !subjects.is_empty() && subjects.iter().all(has_prefix) {
+        true => subjects.join(","),
+        false => "SUBJECTS".to_owned(),
+    };
+    format!("`nats stream add {name} --subjects '{subjects}' --defaults`")
+}
+
+/// Returns an error for the first of `subjects` that no subject of the stream overlaps.
+fn uncaptured(name: &str, stream: &Value, subjects: &[String]) -> Option<ComponentError> {
+    let captured = stream["subjects"].as_array().into_iter().flatten();
+    let mut captured: Vec<&str> = captured.filter_map(Value::as_str).collect();
+    let is_captured = |subject: &str| captured.iter().any(|filter| overlap(filter, subject));
+    let missing = subjects.iter().find(|subject| !is_captured(subject))?;
+    let message = format!("stream `{name}` captures {captured:?}, but not {missing:?}");
+    captured.push(missing);
+    Some(ComponentError::new(message).with_help(format!(
+        "change the route's `subject` to one that the stream captures, or run `nats stream edit \
+         {name} --subjects '{}'`",
+        captured.join(",")
+    )))
+}
+
+/// Returns filters that together match every subject that a route can publish to.
+fn published_subjects(route: &Route) -> Vec<String> {
+    let template = route.topic.as_str();
+    let Some(start) = template.find('{') else {
+        return vec![template.to_owned()];
+    };
+    let prefix = &template[..template[..start].rfind('.').map_or(0, |dot| dot + 1)];
+    let translate = |filter: &String| route.source_syntax.filter_to(&NATS, filter).ok();
+    let topics: Option<Vec<String>> = route.filters.iter().map(translate).collect();
+    match topics.filter(|topics| !topics.is_empty() && &template[prefix.len()..] == "{topic}") {
+        Some(topics) => topics
+            .iter()
+            .map(|topic| format!("{prefix}{topic}"))
+            .collect(),
+        None => vec![format!("{prefix}>")],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::Template;
+
+    use super::*;
+
+    #[test]
+    fn published_subjects_follow_the_template_and_the_source() {
+        for (template, expected) in [
+            ("jobs", "jobs"),
+            ("{topic}", "plant.*"),
+            ("in.{topic}", "in.plant.*"),
+            ("in.hall{1}.temp", "in.>"),
+        ] {
+            let route = Route {
+                filters: vec!["plant.*".to_owned()],
+                ..Route::new("r".into(), Template::parse(template, &NATS).unwrap())
+            };
+            assert_eq!(published_subjects(&route), [expected], "{template}");
+        }
+    }
+}

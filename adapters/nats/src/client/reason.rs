@@ -1,0 +1,56 @@
+//! The reasons for a disconnect that several modules report.
+
+use std::time::Duration;
+
+use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, Refused, Requested, Silent};
+use weida_net::DisconnectKind::{Tls, Unfit, Unreachable};
+use weida_net::{Disconnect, Retry};
+
+/// The delay between attempts while a route waits for an operator.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) const LOST: Disconnect = Disconnect::new(Lost, "the connection to the server was lost");
+pub(crate) const SILENT: Disconnect = silent("the server did not respond in time");
+pub(crate) const TLS: Disconnect = Disconnect::new(Tls, "the TLS handshake with the server failed");
+pub(crate) const UNREACHABLE: Disconnect =
+    Disconnect::new(Unreachable, "the server cannot be reached");
+pub(crate) const NOT_NATS: Disconnect =
+    Disconnect::new(Handshake, "the peer at this address is not a NATS server");
+pub(crate) const BAD_LOGIN: Disconnect = refused("the server rejected the credentials");
+pub(crate) const BAD_SEED: Disconnect = refused("the nkey seed or credentials file is invalid");
+pub(crate) const BAD_FILE: Disconnect =
+    Disconnect::new(Tls, "cannot load the credentials or TLS files").broken();
+pub(crate) const NO_HEADERS: Disconnect =
+    misconfigured("the server does not support message headers");
+pub(crate) const NO_INBOX: Disconnect = misconfigured(
+    "no permission to subscribe to the reply inbox; allow it on the server or change \
+     nats.inbox_prefix",
+);
+pub(crate) const WORN: Disconnect = Disconnect::new(
+    Requested,
+    "too many requests on the connection had no reply",
+);
+pub(crate) const LAME_DUCK: Disconnect =
+    Disconnect::new(LameDuck, "the server is shutting down (lame duck mode)")
+        .with_retry(Retry::Now);
+
+/// The server lacks something that the route needs, but may have it soon.
+pub(crate) const fn unavailable(reason: &'static str) -> Disconnect {
+    Disconnect::new(Unfit, reason)
+}
+
+/// The route cannot work until an operator changes the server or the configuration.
+pub(crate) const fn misconfigured(reason: &'static str) -> Disconnect {
+    let retry = Retry::After(REPAIR_INTERVAL);
+    unavailable(reason).broken().with_retry(retry)
+}
+
+/// The server stopped responding.
+pub(crate) const fn silent(reason: &'static str) -> Disconnect {
+    Disconnect::new(Silent, reason)
+}
+
+const fn refused(reason: &'static str) -> Disconnect {
+    let disconnect = Disconnect::new(Refused, reason).broken();
+    disconnect.with_retry(Retry::Slow)
+}

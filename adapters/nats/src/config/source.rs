@@ -1,0 +1,390 @@
+//! The keys of a route's `from` table.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use smart_default::SmartDefault;
+use weida_bridge::adapter::{
+    ComponentSpec, DeadLetterOverflow, EndContext, GraphNode, NativeDeadLetters, RouteEndSpec,
+    SourceCaps, Subscriptions, Support,
+};
+use weida_bridge::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR};
+
+use super::subject::translate_foreign_wildcards;
+use super::{KvOperation, NOT_CONNECTED, NOT_STORED, SinkConfig};
+use super::{check_bucket, check_name, core_loss};
+use crate::codec::{QueueGroup, Subject, covers, overlap};
+use crate::{NATS, NatsAdapter};
+
+/// The subjects of the server's APIs and of replies. A route that read them by accident would
+/// answer or acknowledge the messages of other clients.
+const SYSTEM_SUBJECTS: [&str; 3] = ["$SYS.>", "$JS.>", "_INBOX.>"];
+/// The most unacknowledged messages of one consumer that the adapter tracks.
+const MAX_UNACKNOWLEDGED: usize = 65_536;
+
+const CORE_KEYS: &[&str] = &["queue", "allow_system"];
+const STREAM_KEYS: &[&str] = &[
+    "consumer",
+    "stream_subjects",
+    "provision",
+    "start",
+    "ack_wait",
+    "max_deliver",
+    "backoff",
+    "batch",
+];
+
+/// A route's source at a NATS broker: core subjects, a stream or a bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SourceConfig {
+    /// The subject to read, or a list of them. `topic` is another name for this key. Without
+    /// `stream` this is a core subscription, which is at-most-once. With `stream` it is the
+    /// consumer's filter, where a list needs NATS 2.10; the default is the whole stream.
+    pub subject: OneOrMany<Subject>,
+    /// The JetStream stream to read.
+    pub stream: Option<String>,
+    /// With `stream`: a durable pull consumer. Gateways that name the same one share its messages.
+    /// The default is a consumer of this route and gateway.
+    pub consumer: Option<String>,
+    /// With `stream`: the subjects with which the stream is created if it does not exist.
+    pub stream_subjects: OneOrMany<Subject>,
+    /// Without `stream`: a queue group, whose members share the messages.
+    #[schemars(with = "Option<String>")]
+    pub queue: Option<QueueGroup>,
+    /// The key-value bucket to watch. The route receives the current values, then every change.
+    pub bucket: Option<String>,
+    /// With `bucket`: the keys to watch. The default is `">"`, which matches all.
+    pub watch: Option<Subject>,
+    /// With `stream`: whether the gateway creates and updates the consumer. The default is
+    /// `passive` with `consumer`, and otherwise `ensure`.
+    pub provision: Option<Provision>,
+    /// With `stream`: where a new consumer starts.
+    pub start: Start,
+    /// With `stream`: the time after which the server redelivers an unacknowledged message. The
+    /// default is the consumer's.
+    pub ack_wait: Option<Time<{ 2 * SECOND }, DAY>>,
+    /// With `stream`: how often the server delivers a message: at least 5, or -1 for no limit. The
+    /// default is the consumer's.
+    pub max_deliver: Option<i64>,
+    /// With `stream`: the delays before redeliveries, such as `["1s", "5s"]`. They replace
+    /// `ack_wait`. The default is the consumer's.
+    pub backoff: Vec<Time<SECOND, YEAR>>,
+    /// With `stream`: the most messages in one pull request.
+    // Two requests must fit into the client library's subscription buffer.
+    #[default(Count::new(64))]
+    pub batch: Count<1, 2048>,
+    /// Without `stream`: allows subjects that match `$SYS.>`, `$JS.>` or reply inboxes.
+    pub allow_system: bool,
+    /// All routes that read the stream through a default consumer.
+    #[serde(skip)]
+    pub(crate) stream_readers: Arc<[StreamReader]>,
+}
+
+/// Whether the gateway manages a consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Provision {
+    /// The consumer must exist and match the route.
+    Passive,
+    /// The gateway creates a missing consumer, and updates one that differs from the route.
+    Ensure,
+}
+
+/// Where a new consumer starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Start {
+    /// At the first message of the stream.
+    #[default]
+    First,
+    /// After the last message of the stream.
+    New,
+}
+
+/// A route that reads a stream through a default consumer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct StreamReader {
+    pub(crate) route: Box<str>,
+    /// A digest of the route's destination. It only tells renamed routes apart, so it may change
+    /// with a release.
+    pub(crate) destination: Box<str>,
+    /// The filter subjects, sorted. Empty for the whole stream.
+    pub(crate) filters: Vec<Subject>,
+}
+
+impl StreamReader {
+    pub(crate) fn new(end: &RouteEndSpec<SourceConfig>) -> Self {
+        let digest = Sha256::digest(format!("{} {}", end.instance, end.spec.destination));
+        let digest = u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
+        Self {
+            route: end.spec.route.id.as_str().into(),
+            destination: format!("{digest:08x}").into(),
+            filters: end.config.distinct_subjects(),
+        }
+    }
+}
+
+impl SourceConfig {
+    /// Returns whether the source is a core subscription.
+    pub(crate) const fn is_core(&self) -> bool {
+        self.stream.is_none() && self.bucket.is_none()
+    }
+
+    /// Returns whether the gateway creates and updates the consumer.
+    pub(crate) fn manages_consumer(&self) -> bool {
+        let is_ensure = |provision| provision == Provision::Ensure;
+        self.provision
+            .map_or_else(|| self.consumer.is_none(), is_ensure)
+    }
+
+    pub(crate) fn watched_keys(&self) -> &str {
+        self.watch.as_ref().map_or(">", Subject::as_str)
+    }
+
+    /// Returns the subjects that no other one covers, sorted. Servers reject a consumer with
+    /// redundant filters.
+    pub(crate) fn distinct_subjects(&self) -> Vec<Subject> {
+        let is_redundant = |subject: &Subject| {
+            let mut others = self.subject.iter().filter(|other| *other != subject);
+            others.any(|other| covers(other.as_str(), subject.as_str()))
+        };
+        let mut subjects = self.subject.to_vec();
+        subjects.retain(|subject| !is_redundant(subject));
+        subjects.sort_unstable();
+        subjects.dedup();
+        subjects
+    }
+
+    /// Checks the table and describes the source.
+    pub(crate) fn caps(
+        &self,
+        cx: &EndContext<'_, NatsAdapter>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        let (section, broker) = (cx.section, cx.instance());
+        let mut caps = SourceCaps {
+            filters: self.subject.iter().map(Subject::to_string).collect(),
+            node: GraphNode::Broker(broker.name.to_string()),
+            until_connected: Some(NOT_CONNECTED),
+            ..SourceCaps::new(&NATS)
+        };
+        if let Some(bucket) = &self.bucket {
+            self.check_watch(bucket, section, out);
+            let reason = Support::No("a bucket watch can skip intermediate values");
+            (caps.acks, caps.redelivers) = (reason, reason);
+            caps.filters = vec![self.watched_keys().to_owned()];
+        } else if self.stream.is_some() {
+            self.check_stream(section, out);
+            caps.is_queue = true;
+            caps.native_dead_letters = NativeDeadLetters::Yes;
+            caps.dead_letter_overflow = DeadLetterOverflow::Block;
+        } else {
+            self.check_core(&broker.options.nats.inbox_prefix, section, out);
+            (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
+            // The server disconnects a subscriber that stops reading, so bursts need more room.
+            (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
+            let in_group = "across the members of a queue group";
+            caps.unordered = self.queue.is_some().then_some(in_group);
+            caps.losses.push(core_loss());
+        }
+        if caps.filters.is_empty() {
+            caps.filters.push(">".to_owned());
+        }
+        self.check_wildcards(section, out);
+        caps
+    }
+
+    fn check_core(&self, inbox_prefix: &Subject, section: &Section, out: &mut Diagnostics) {
+        if !section.has("subject") || section.texts("subject").is_empty() {
+            let help = "add `subject = \"plant.>\"` for core NATS, `stream = \"ORDERS\"` for \
+                        JetStream, or `bucket = \"settings\"` for a key-value bucket";
+            let message = "`from` names no subject, stream or bucket";
+            return out.error("E031", section.location(), message, help);
+        }
+        section.reject(STREAM_KEYS, "a NATS source without `stream`", out);
+        section.reject(&["watch"], "a NATS source without `bucket`", out);
+        let inboxes = format!("{inbox_prefix}.>");
+        for (index, subject) in self.subject.iter().map(Subject::as_str).enumerate() {
+            // `*.temp` could match a system subject in theory, but no server has such a subject.
+            let is_specific = subject.starts_with("*.")
+                && subject.split('.').any(|token| !matches!(token, "*" | ">"));
+            let mut system = SYSTEM_SUBJECTS.into_iter().chain([inboxes.as_str()]);
+            let matched = system.find(|system| overlap(subject, system));
+            if let Some(system) = matched.filter(|_| !self.allow_system && !is_specific) {
+                let message = format!("{subject:?} matches the system subjects {system:?}");
+                let help = "start the subject with a token of your own, such as \"plant.>\", or \
+                            add `allow_system = true` to `from`";
+                out.error("E056", section.item("subject", index), message, help);
+            }
+        }
+    }
+
+    fn check_watch(&self, bucket: &str, section: &Section, out: &mut Diagnostics) {
+        check_bucket(bucket, section, out);
+        if self.stream.is_some() {
+            let message = "`from` has both `bucket` and `stream`";
+            let help = "remove one of them, and read it with a second route";
+            return out.error("E031", section.key("stream"), message, help);
+        }
+        if section.has("subject") {
+            let message = "a bucket has keys instead of subjects";
+            let help =
+                "remove this key, and select the keys with `watch`, as in `watch = \"app.>\"`";
+            out.error("E031", section.key("subject"), message, help);
+        }
+        section.reject(&[CORE_KEYS, STREAM_KEYS].concat(), "a bucket", out);
+    }
+
+    fn check_stream(&self, section: &Section, out: &mut Diagnostics) {
+        section.reject(&[CORE_KEYS, &["watch"]].concat(), "a stream", out);
+        check_name("stream", self.stream.as_deref(), section, out);
+        check_name("consumer", self.consumer.as_deref(), section, out);
+        if !self.manages_consumer() {
+            let ensure = "set `provision = \"ensure\"` in `from`";
+            if self.consumer.is_none() {
+                let message = "`provision = \"passive\"` needs the name of an existing consumer";
+                let help = "add `consumer = \"NAME\"`, or remove `provision`";
+                out.error("E009", section.value("provision"), message, help);
+            } else if !self.stream_subjects.is_empty() {
+                let message = "a route that does not manage its consumer cannot create a stream";
+                let help = format!("{ensure}, or remove `stream_subjects`");
+                out.error("E056", section.key("stream_subjects"), message, help);
+            } else if section.has("start") {
+                let message =
+                    "`start` has no effect on a consumer that the gateway does not create";
+                let help = format!("remove `start`, or {ensure}");
+                out.warning("W015", section.key("start"), message, help);
+            }
+        }
+        if self.ack_wait.is_some() && !self.backoff.is_empty() {
+            let message = "`ack_wait` has no effect, because the delays of `backoff` replace it";
+            out.warning(
+                "W015",
+                section.key("ack_wait"),
+                message,
+                "remove `ack_wait`",
+            );
+        }
+        // Each restart of the gateway costs a waiting message one delivery.
+        let minimum =
+            i64::try_from(self.backoff.len()).map_or(i64::MAX, |delays| delays.max(4) + 1);
+        if let Some(deliveries) = self.max_deliver.filter(|max| *max != -1 && *max < minimum) {
+            let message = format!(
+                "`max_deliver = {deliveries}` is too low: it must allow for restarts of the \
+                 gateway, and exceed the number of `backoff` delays"
+            );
+            let help = format!("set `max_deliver` to at least {minimum}, or to -1 for no limit");
+            out.error("E056", section.value("max_deliver"), message, help);
+        }
+    }
+
+    fn check_wildcards(&self, section: &Section, out: &mut Diagnostics) {
+        for (key, subjects) in [
+            ("subject", &*self.subject),
+            ("stream_subjects", &*self.stream_subjects),
+            ("watch", self.watch.as_slice()),
+        ] {
+            for (index, subject) in subjects.iter().enumerate() {
+                let Some(corrected) = translate_foreign_wildcards(subject.as_str()) else {
+                    continue;
+                };
+                let message = format!(
+                    "\"{subject}\" uses the wildcard syntax of another protocol, which NATS \
+                     matches literally"
+                );
+                let mut help = format!("write {corrected:?}");
+                if self.is_core() && corrected.split('.').all(|token| matches!(token, "*" | ">")) {
+                    help += ", and add `allow_system = true` to `from`";
+                }
+                out.warning("W022", section.item(key, index), message, help);
+            }
+        }
+    }
+
+    /// Returns the filters with which this source receives what `sink` sends to the same broker.
+    pub(crate) fn subscriptions(
+        &self,
+        caps: &SourceCaps,
+        sink: &SinkConfig,
+    ) -> Option<Subscriptions> {
+        if self.bucket != sink.bucket || sink.kv == KvOperation::Get {
+            return None;
+        }
+        match (&self.stream, &sink.expect_stream) {
+            (Some(read), Some(written)) if read != written => None,
+            // The stream captures whichever core publishes match its subjects.
+            (Some(_), None) if self.subject.is_empty() => Some(Subscriptions {
+                filters: self
+                    .stream_subjects
+                    .iter()
+                    .map(Subject::to_string)
+                    .collect(),
+                may_read_more: true,
+            }),
+            _ => Some(Subscriptions::of(caps)),
+        }
+    }
+}
+
+/// Checks the sources of one broker against each other and against their routes.
+pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Diagnostics) {
+    for (index, end) in sources.iter().enumerate() {
+        let config = &end.config;
+        let shares_consumer = |other: &&RouteEndSpec<SourceConfig>| {
+            let other = &other.config;
+            (&other.stream, &other.consumer) == (&config.stream, &config.consumer)
+                && other.distinct_subjects() != config.distinct_subjects()
+        };
+        if let Some(consumer) = &config.consumer
+            && let Some(other) = sources[..index].iter().find(shares_consumer)
+        {
+            let other = &other.spec.route.id;
+            let message =
+                format!("route `{other}` reads consumer `{consumer}` with other subjects");
+            let help = "name another consumer here, or remove `consumer` and `provision`";
+            out.error("E056", end.section.value("consumer"), message, help);
+        }
+        if config.stream.is_some() && end.spec.max_in_flight > MAX_UNACKNOWLEDGED {
+            let message = format!("a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight");
+            let help = format!("set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
+            out.error(
+                "E056",
+                end.spec.section.value("max_in_flight"),
+                message,
+                help,
+            );
+        }
+    }
+}
+
+/// Tells each route with a default consumer about all such routes on its stream. This includes
+/// disabled routes, and those of other brokers, because two brokers may be the same server.
+pub(crate) fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>]) {
+    let default_stream =
+        |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
+    let mut readers: HashMap<_, Vec<_>> = HashMap::new();
+    for end in specs
+        .iter()
+        .flat_map(|spec| spec.sources.iter().chain(&spec.disabled_sources))
+    {
+        if let Some(stream) = default_stream(&end.config) {
+            readers
+                .entry(stream)
+                .or_default()
+                .push(StreamReader::new(end));
+        }
+    }
+    let readers: HashMap<_, Arc<[_]>> = readers
+        .into_iter()
+        .map(|(stream, readers)| (stream, readers.into()))
+        .collect();
+    for end in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
+        if let Some(stream) = default_stream(&end.config) {
+            end.config.stream_readers = Arc::clone(&readers[&stream]);
+        }
+    }
+}

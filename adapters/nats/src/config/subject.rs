@@ -1,0 +1,103 @@
+//! Subjects and queue groups as configuration values.
+
+use std::borrow::Cow;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use weida_bridge::config::invalid;
+
+use crate::codec::{QueueGroup, Subject, is_filter};
+
+impl<'de> Deserialize<'de> for Subject {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let subject = Self::parse(&text).ok().filter(|_| is_filter(&text));
+        subject.ok_or_else(|| {
+            let help = "write tokens without spaces and separate them with dots; `*` matches one \
+                        token, and `>` at the end matches the rest, as in \"plant.*.temp\"";
+            invalid(
+                "E035",
+                format!("{text:?} is not a valid NATS subject"),
+                help,
+            )
+        })
+    }
+}
+
+impl Serialize for Subject {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl JsonSchema for Subject {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Subject".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        String::json_schema(generator)
+    }
+}
+
+impl<'de> Deserialize<'de> for QueueGroup {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Self::parse(&text).map_err(|_| {
+            let message = format!("{text:?} is not a valid name for a queue group");
+            invalid("E035", message, "write one word without spaces")
+        })
+    }
+}
+
+/// Translates a filter that uses the wildcards of MQTT or AMQP, or slashes between wildcards.
+/// Returns `None` for any other subject.
+pub(super) fn translate_foreign_wildcards(subject: &str) -> Option<String> {
+    let has_own_wildcard = |token: &str| matches!(token, "*" | ">");
+    let is_foreign = |token: &str| {
+        let is_wildcard = |level: &str| matches!(level, "#" | "+" | "*" | ">");
+        !has_own_wildcard(token) && token.split('/').any(is_wildcard)
+    };
+    if !subject.split('.').any(is_foreign) {
+        return None;
+    }
+    let mut tokens = Vec::new();
+    for level in subject.split(['.', '/']).filter(|level| !level.is_empty()) {
+        match level {
+            "+" => tokens.push("*"),
+            // AMQP allows `#` in the middle, which NATS cannot express.
+            "#" | ">" => {
+                tokens.push(">");
+                break;
+            }
+            _ => tokens.push(level),
+        }
+    }
+    Some(tokens.join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_wildcards_are_translated() {
+        for (written, corrected) in [
+            ("plant/#", Some("plant.>")),
+            ("plant.#", Some("plant.>")),
+            ("plant.+", Some("plant.*")),
+            ("plant/+/temp", Some("plant.*.temp")),
+            ("plant/>", Some("plant.>")),
+            ("plant.#.temp", Some("plant.>")),
+            ("plant.*.>", None),
+            ("plant/7.c++.#1", None),
+        ] {
+            let translated = translate_foreign_wildcards(written);
+            assert_eq!(translated.as_deref(), corrected, "{written}");
+        }
+    }
+}

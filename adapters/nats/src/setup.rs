@@ -1,0 +1,64 @@
+//! How the `init` and `bridge` commands describe a NATS server.
+
+use weida_bridge::adapter::setup::{
+    BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, Question, UrlScheme,
+    shell_word,
+};
+
+pub(crate) const SETUP: BrokerSetup = BrokerSetup {
+    name: "nats",
+    product: "NATS server",
+    example: "nats://HOST",
+    schemes: &[UrlScheme::plain("nats", 4222), UrlScheme::tls("tls", 4222)],
+    has_path: false,
+    has_login: true,
+    greeting: Some(Greeting {
+        request: b"",
+        response: b"INFO ",
+    }),
+    broker_keys: |_, _| "",
+    source: EndSetup {
+        keys: &[(Field::Stream, "stream"), (Field::Topic, "subject")],
+        needs: &[Field::Topic, Field::Stream],
+        complete: |_| {},
+        questions: &[
+            Question::new(Field::Topic, "Subject to read, such as plant.>"),
+            Question::new(
+                Field::Stream,
+                "JetStream stream that stores it (empty for core NATS, which can lose messages)",
+            ),
+        ],
+        client: |target| {
+            // The subjects of a stream are unknown.
+            target.selection.get(Field::Topic)?;
+            Some(command(target, "pub") + " " + ClientTarget::PAYLOAD)
+        },
+    },
+    sink: EndSetup {
+        keys: &[(Field::Stream, "expect_stream"), (Field::Topic, "subject")],
+        needs: &[],
+        complete: |_| {},
+        questions: &[Question::new(
+            Field::Stream,
+            "JetStream stream that stores the messages (empty for core NATS, which can lose them)",
+        )],
+        client: |target| Some(command(target, "sub")),
+    },
+    join: JoinSetup {
+        field: Field::Topic,
+        // `>` would include the replies to all requests.
+        default: Some("weida.>"),
+        has_copies: true,
+        source_keys: &[],
+        sink_keys: Some(|_| Vec::new()),
+        peer_keys: &[],
+    },
+    listener: None,
+    clients: "https://github.com/nats-io/natscli",
+};
+
+fn command(target: &ClientTarget<'_>, verb: &str) -> String {
+    let (url, subject) = (shell_word(target.url), shell_word(target.topic));
+    let login = target.login_flags("--user", "--password");
+    format!("nats -s {url}{login} {verb} {subject}")
+}

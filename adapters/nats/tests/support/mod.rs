@@ -1,0 +1,156 @@
+//! Runs the adapter on routes in memory, from tables as a user writes them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::{
+    Adapter, ComponentContext, ComponentSpec, GatewaySettings, Instance, RouteEndSpec, RouteSpec,
+    SinkCaps, SourceCaps,
+};
+use weida_bridge::config::{Config, Diagnostics, Section, testing};
+use weida_bridge::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use weida_bridge::metrics::Metric;
+use weida_bridge::{DeliveryClass, MemoryFabric, Route};
+use weida_nats::{NATS, NatsAdapter};
+
+/// The longest that one step of a test may take.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// A TOML table with one key per line.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Table(BTreeMap<String, String>);
+
+impl Table {
+    pub(crate) fn new(lines: &str) -> Self {
+        Self::default().with(lines)
+    }
+
+    /// Adds or replaces keys.
+    pub(crate) fn with(mut self, lines: &str) -> Self {
+        for line in lines.lines() {
+            let (key, _) = line.split_once(" = ").unwrap();
+            self.0.insert(key.to_owned(), format!("{line}\n"));
+        }
+        self
+    }
+
+    fn section(&self) -> Section {
+        testing::section(&self.0.values().cloned().collect::<String>())
+    }
+}
+
+/// A route with its `from` or `to` table.
+#[derive(Debug, Clone)]
+pub(crate) struct RouteEnd {
+    table: Table,
+    pub(crate) spec: RouteSpec,
+}
+
+impl RouteEnd {
+    pub(crate) fn new(route: Route, table: Table) -> Self {
+        let spec = RouteSpec {
+            source: SourceCaps::new(&NATS),
+            sink: SinkCaps::new(&NATS),
+            destination: "test".to_owned(),
+            accepts_loss: route.delivery == DeliveryClass::AtMostOnce,
+            sets_max_message_bytes: false,
+            sets_on_unroutable: false,
+            on_unroutable: Unroutable::Filter,
+            overflow: Overflow::Block,
+            dead_letter: DeadLetterTarget::Discard,
+            ordering: Ordering::None,
+            max_in_flight: 256,
+            max_pending_replies: 4096,
+            buffer: (8192, 64 << 20),
+            idempotent: false,
+            is_two_way: false,
+            carries_dead_letters: false,
+            section: Section::default(),
+            route,
+        };
+        Self { table, spec }
+    }
+
+    fn parse<T: Config>(self, out: &mut Diagnostics) -> RouteEndSpec<T> {
+        let section = self.table.section();
+        RouteEndSpec {
+            instance: "n".into(),
+            config: section.parse(out).unwrap(),
+            section,
+            spec: Arc::new(self.spec),
+        }
+    }
+}
+
+/// Returns the validated specification of a broker named `n`.
+pub(crate) fn spec(
+    broker: &Table,
+    sources: Vec<RouteEnd>,
+    sinks: Vec<RouteEnd>,
+    drain_timeout: Duration,
+) -> ComponentSpec<NatsAdapter> {
+    let (section, out) = (broker.section(), &mut Diagnostics::default());
+    let mut reader = section.reader();
+    let instance = Instance {
+        name: "n".into(),
+        common: reader.read(out).unwrap(),
+        options: reader.read(out).unwrap(),
+        section,
+    };
+    reader.finish(out);
+    let mut specs = [ComponentSpec {
+        disabled_sources: Vec::new(),
+        instances: vec![instance],
+        sources: sources.into_iter().map(|end| end.parse(out)).collect(),
+        sinks: sinks.into_iter().map(|end| end.parse(out)).collect(),
+        acl: Vec::new(),
+        settings: Arc::new(GatewaySettings {
+            drain_timeout,
+            ..GatewaySettings::default()
+        }),
+    }];
+    NatsAdapter::validate(&mut specs, out);
+    assert!(!out.has_errors(), "{}", out.to_text(false));
+    let [spec] = specs;
+    spec
+}
+
+/// A running component.
+pub(crate) struct Running {
+    pub(crate) cx: ComponentContext,
+    stop: CancellationToken,
+    task: JoinSet<()>,
+}
+
+impl Running {
+    /// Builds and runs the component. `fabric` must already have its routes.
+    pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, fabric: &MemoryFabric) -> Self {
+        let mut cx = fabric.context();
+        cx.status = weida_bridge::status::BrokerStatus::new(&cx.metrics);
+        let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
+        let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
+        let run = built.unwrap().unwrap().1.run(stop.clone());
+        task.spawn(async move { run.await.unwrap() });
+        Self { cx, stop, task }
+    }
+
+    /// Returns the sum of the series of `metric` that have `labels`.
+    pub(crate) fn count_with(&self, metric: &Metric, labels: &[(&'static str, &str)]) -> u64 {
+        let value = self.cx.metrics.value(metric, labels).unwrap_or_default();
+        value.to_string().parse().unwrap()
+    }
+
+    pub(crate) fn count(&self, metric: &Metric) -> u64 {
+        self.count_with(metric, &[])
+    }
+
+    pub(crate) async fn stop(mut self) {
+        self.stop.cancel();
+        let ended = timeout(PATIENCE, self.task.join_next()).await;
+        ended.unwrap().unwrap().unwrap();
+    }
+}

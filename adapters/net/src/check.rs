@@ -1,0 +1,224 @@
+//! Validates broker URLs and the PEM files that a configuration names.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
+use weida_bridge::config::{
+    BrokerConfig, ClientAuth, ClientTlsConfig, Diagnostics, Location, Section, ServerTlsConfig,
+    files,
+};
+
+use crate::expiry::not_after;
+use crate::tls::{parse_pem, provider};
+use crate::{BrokerUrl, UrlError, UrlSyntax};
+
+const DAY_SECONDS: u64 = 86_400;
+/// A certificate that expires sooner than this causes a warning.
+const EXPIRY_WARNING: Duration = Duration::from_secs(14 * DAY_SECONDS);
+
+/// Checks the URLs and the `tls` table of a broker, and returns the valid URLs.
+///
+/// `has_password` is whether the login sends a password or token. `section` is the broker's table.
+pub fn broker(
+    syntax: &UrlSyntax,
+    config: &BrokerConfig,
+    has_password: bool,
+    section: &Section,
+    out: &mut Diagnostics,
+) -> Vec<BrokerUrl> {
+    let urls = urls(syntax, &config.url, section, out);
+    let (plain, secure) = (syntax.plain_scheme, syntax.tls_scheme);
+    if let Some(tls) = &config.tls {
+        if urls.first().is_some_and(|url| !url.tls) {
+            let message = format!("`tls` is set, but a {plain}:// URL does not use TLS");
+            let help = format!("start the URL with {secure}://, or remove `tls`");
+            out.error("E044", section.key("tls"), message, help);
+        }
+        client_tls(tls, &section.section("tls"), out);
+    }
+    let exposed = urls.iter().find(|url| !url.tls && !url.is_loopback());
+    if let Some(url) = exposed.filter(|_| has_password && !config.allow_plaintext_password) {
+        let message = format!("the password would be sent to {} in clear text", url.host);
+        let help =
+            format!("start the URL with {secure}://, or add `allow_plaintext_password = true`");
+        out.error("E023", section.value("url"), message, help);
+    }
+    urls
+}
+
+/// Checks the `url` key of `section`, and returns the valid URLs.
+pub fn urls(
+    syntax: &UrlSyntax,
+    texts: &[String],
+    section: &Section,
+    out: &mut Diagnostics,
+) -> Vec<BrokerUrl> {
+    let (plain, secure) = (syntax.plain_scheme, syntax.tls_scheme);
+    if texts.is_empty() {
+        let help = format!("set the broker's address, such as `url = \"{plain}://localhost\"`");
+        out.error("E044", section.value("url"), "`url` has no address", help);
+    }
+    let mut urls: Vec<BrokerUrl> = Vec::new();
+    for text in texts {
+        match syntax.parse(text) {
+            Ok(url) => urls.push(url),
+            Err(error) => {
+                let path = if syntax.has_path { "/VHOST" } else { "" };
+                let help = match error {
+                    UrlError::Login => "remove the login from the URL, and set `username` and \
+                                        `password_env` or `password_file`"
+                        .to_owned(),
+                    _ => format!("write {plain}://HOST:PORT{path} or {secure}://HOST:PORT{path}"),
+                };
+                // The URL may contain a password, so the report must not quote the line.
+                let location = section.key("url").without_excerpt();
+                out.error("E044", location, format!("invalid `url`: {error}"), help);
+            }
+        }
+    }
+    if urls.iter().any(|url| url.tls != urls[0].tls) {
+        let help = format!("start all URLs with {secure}://, or all with {plain}://");
+        let message = "`url` mixes addresses with and without TLS";
+        out.error("E044", section.value("url"), message, help);
+    }
+    urls
+}
+
+/// Checks the files of a client. `section` is the `tls` table.
+pub fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
+    if let Some(path) = &config.ca_file {
+        certificates(path, section.value("ca_file"), out);
+    }
+    let mut missing = |present: &str, absent: &str, content: &str| {
+        let message = format!("`{present}` is set without `{absent}`");
+        let help = format!("set `{absent}` to the PEM file with the {content}");
+        out.error("E009", section.key(present), message, help);
+    };
+    match (&config.cert_file, &config.key_file) {
+        (Some(chain), Some(key)) => identity(chain, key, section, out),
+        (Some(_), None) => missing("cert_file", "key_file", "private key"),
+        (None, Some(_)) => missing("key_file", "cert_file", "certificate chain"),
+        (None, None) => {}
+    }
+    if let Some(name) = config.server_name.as_deref()
+        && ServerName::try_from(name).is_err()
+    {
+        let message = format!("{name:?} is not a host name or an IP address");
+        let help = "set `server_name` to a name in the broker's certificate, without a port";
+        out.error("E044", section.value("server_name"), message, help);
+    }
+}
+
+/// Checks the files of a server. `section` is the `tls` table.
+pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnostics) {
+    const ADD_CA: &str = "set `client_ca_file` to the PEM file of the CA that signs client \
+                          certificates";
+    let verifies_clients = config.client_auth() != ClientAuth::None;
+    if let Some(path) = &config.client_ca_file {
+        certificates(path, section.value("client_ca_file"), out);
+        if !verifies_clients {
+            let message = "`client_ca_file` has no effect with `client_auth = \"none\"`";
+            let help = "remove `client_auth` to accept client certificates";
+            out.warning("W015", section.key("client_ca_file"), message, help);
+        }
+    } else if verifies_clients {
+        let message = "client certificates cannot be verified without `client_ca_file`";
+        out.error("E028", section.value("client_auth"), message, ADD_CA);
+    }
+    if let Some(path) = &config.client_crl_file {
+        let location = section.value("client_crl_file");
+        if config.client_ca_file.is_none() {
+            let message = "`client_crl_file` has no effect without `client_ca_file`";
+            out.error("E028", location.clone(), message, ADD_CA);
+        }
+        pem::<CertificateRevocationListDer<'_>>(path, "revocation list", "X509 CRL", location, out);
+    }
+    identity(&config.cert_file, &config.key_file, section, out);
+}
+
+fn identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnostics) {
+    let key_location = section.value("key_file");
+    files::check_private(key, key_location.clone(), out);
+    key_pair(chain, section.value("cert_file"), key, key_location, out);
+}
+
+/// Checks that a file has PEM certificates and that the first one has not expired. Returns them
+/// unless the file is unreadable or malformed.
+pub fn certificates(
+    path: &Path,
+    location: Location,
+    out: &mut Diagnostics,
+) -> Option<Vec<CertificateDer<'static>>> {
+    const RENEW: &str = "replace the file with a newly issued certificate";
+    let chain: Vec<CertificateDer<'_>> =
+        pem(path, "certificate", "CERTIFICATE", location.clone(), out)?;
+    let path = path.display();
+    let Some(expiry) = not_after(chain.first()?) else {
+        let message = format!("the first certificate in {path} is malformed");
+        out.error("E025", location, message, RENEW);
+        return None;
+    };
+    let date = humantime::format_rfc3339_seconds(expiry).to_string();
+    match expiry.duration_since(SystemTime::now()) {
+        Err(_) => {
+            let message = format!("the certificate in {path} expired on {date:.10}");
+            out.error("E027", location, message, RENEW);
+        }
+        Ok(left) if left < EXPIRY_WARNING => {
+            let days = left.as_secs() / DAY_SECONDS;
+            let message = format!("the certificate in {path} expires on {date:.10} ({days} days)");
+            out.warning("W011", location, message, RENEW);
+        }
+        Ok(_) => {}
+    }
+    Some(chain)
+}
+
+/// Checks a certificate chain, and that `key` is its private key. Does not check permissions.
+pub fn key_pair(
+    chain: &Path,
+    chain_location: Location,
+    key: &Path,
+    key_location: Location,
+    out: &mut Diagnostics,
+) {
+    let certificates = certificates(chain, chain_location, out);
+    let keys: Option<Vec<PrivateKeyDer<'_>>> =
+        pem(key, "private key", "PRIVATE KEY", key_location.clone(), out);
+    let (Some(certificates), Some(mut keys)) = (certificates, keys) else {
+        return;
+    };
+    let (chain, key) = (chain.display(), key.display());
+    match CertifiedKey::from_der(certificates, keys.swap_remove(0), &provider()) {
+        Ok(_) => {}
+        Err(rustls::Error::InconsistentKeys(_)) => {
+            let message = format!("{key} is not the private key of the certificate in {chain}");
+            let help = "set `key_file` to the key that the certificate was issued for";
+            out.error("E026", key_location, message, help);
+        }
+        Err(error) => {
+            let help = "use an ECDSA (P-256 or P-384), Ed25519 or RSA key in PKCS#8 format";
+            let message = format!("cannot use the key in {key}: {error}");
+            out.error("E025", key_location, message, help);
+        }
+    }
+}
+
+/// Reads the sections of type `T`, which start with `-----BEGIN {label}-----`.
+fn pem<T: PemObject>(
+    path: &Path,
+    expected: &'static str,
+    label: &str,
+    location: Location,
+    out: &mut Diagnostics,
+) -> Option<Vec<T>> {
+    let bytes = files::read(path, location.clone(), out)?;
+    let report = |error: &crate::TlsError| {
+        let help = format!("use a PEM file that has the line `-----BEGIN {label}-----`");
+        out.error("E025", location, error.to_string(), help);
+    };
+    parse_pem(&bytes, path, expected).inspect_err(report).ok()
+}

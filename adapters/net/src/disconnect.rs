@@ -1,0 +1,185 @@
+//! The reason why a broker connection ended or could not be opened.
+
+use std::fmt;
+use std::time::Duration;
+
+use weida_bridge::{ConnectionState, Reason};
+
+/// The category of a [`Disconnect`], and the `reason` label of `broker_disconnects_total`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DisconnectKind {
+    /// The host name is unknown, or the TCP connection failed or timed out.
+    Unreachable,
+    /// The TLS files could not be loaded, or the TLS handshake failed.
+    Tls,
+    /// The protocol's own handshake failed or timed out.
+    Handshake,
+    /// The broker rejected the login, or closed the connection with a reason.
+    Refused,
+    /// The connection ended without a reason.
+    Lost,
+    /// The broker did not answer a ping.
+    Silent,
+    /// The broker stopped acknowledging messages.
+    Stalled,
+    /// Another client connected with the same identity.
+    TakenOver,
+    /// The broker violated the protocol.
+    ProtocolError,
+    /// The broker named another server to connect to.
+    Redirected,
+    /// The broker announced that it is shutting down.
+    LameDuck,
+    /// The broker lacks something that the route needs.
+    Unfit,
+    /// An operator or a reload requested a new connection.
+    Requested,
+    /// The component is stopping. This ends the reconnect loop.
+    Shutdown,
+}
+
+impl DisconnectKind {
+    /// Returns the label value.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::Tls => "tls",
+            Self::Handshake => "handshake",
+            Self::Refused => "refused",
+            Self::Lost => "lost",
+            Self::Silent => "silent",
+            Self::Stalled => "stalled",
+            Self::TakenOver => "taken_over",
+            Self::ProtocolError => "protocol_error",
+            Self::Redirected => "redirected",
+            Self::LameDuck => "lame_duck",
+            Self::Unfit => "unfit",
+            Self::Requested => "asked",
+            Self::Shutdown => "shutdown",
+        }
+    }
+}
+
+/// The delay before the next connection attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    /// The configured exponential backoff. Every server is tried once before the first delay.
+    Backoff,
+    /// The configured backoff, capped at this duration.
+    AtMost(Duration),
+    /// A backoff from 30 seconds to 10 minutes, so that a wrong password does not lock an account.
+    Slow,
+    /// Exactly this delay.
+    After(Duration),
+    /// No delay and no failover, for example to try another protocol version.
+    Now,
+}
+
+/// The reason why a connection ended or could not be opened, and what to do about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Disconnect {
+    /// The category, for metrics.
+    pub kind: DisconnectKind,
+    /// A fixed description. A repeated reason is logged at debug level only.
+    pub reason: &'static str,
+    /// The error text of the broker or the operating system.
+    pub detail: Option<String>,
+    /// Whether the error persists until an operator changes something.
+    pub is_broken: bool,
+    /// Whether the connection did useful work. If it also lasted a second, the next attempt starts
+    /// without the backoff delay.
+    pub made_progress: bool,
+    /// Whether only the route is affected, so that the broker's status stays as it is.
+    pub is_route_only: bool,
+    /// The delay before the next attempt.
+    pub retry: Retry,
+}
+
+impl Disconnect {
+    /// The component is stopping.
+    pub const SHUTDOWN: Self = Self::new(DisconnectKind::Shutdown, "the gateway is shutting down");
+    /// An operator requested a reconnect.
+    pub const REQUESTED: Self = Self::new(
+        DisconnectKind::Requested,
+        "an operator requested a reconnect",
+    );
+    /// The attempt took longer than `connect_timeout`.
+    pub const TIMED_OUT: Self = Self::new(
+        DisconnectKind::Unreachable,
+        "the broker did not respond within connect_timeout",
+    );
+
+    /// Creates a transient error. It is retried with backoff, or immediately if it was requested.
+    #[must_use]
+    pub const fn new(kind: DisconnectKind, reason: &'static str) -> Self {
+        Self {
+            kind,
+            reason,
+            detail: None,
+            is_broken: false,
+            made_progress: false,
+            is_route_only: false,
+            retry: match kind {
+                DisconnectKind::Requested => Retry::Now,
+                _ => Retry::Backoff,
+            },
+        }
+    }
+
+    /// Adds the error text of the broker or the operating system.
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl fmt::Display) -> Self {
+        self.detail = Some(detail.to_string());
+        self
+    }
+
+    /// Sets the delay before the next attempt.
+    #[must_use]
+    pub const fn with_retry(mut self, retry: Retry) -> Self {
+        self.retry = retry;
+        self
+    }
+
+    /// Sets [`made_progress`](Self::made_progress).
+    #[must_use]
+    pub const fn with_progress(mut self, made_progress: bool) -> Self {
+        self.made_progress = made_progress;
+        self
+    }
+
+    /// Sets [`is_broken`](Self::is_broken).
+    #[must_use]
+    pub const fn broken(mut self) -> Self {
+        self.is_broken = true;
+        self
+    }
+
+    /// Sets [`is_route_only`](Self::is_route_only).
+    #[must_use]
+    pub const fn route_only(mut self) -> Self {
+        self.is_route_only = true;
+        self
+    }
+
+    /// Returns the state for a route to report. `target` names the server or the object on it.
+    #[must_use]
+    pub fn route_state(&self, target: impl fmt::Display) -> ConnectionState {
+        let reason = Reason::from(format!("{self} ({target})"));
+        match self.is_broken {
+            true => ConnectionState::Failed(reason),
+            false => ConnectionState::Reconnecting(reason),
+        }
+    }
+}
+
+impl fmt::Display for Disconnect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.detail.as_deref() {
+            Some(detail) if detail != self.reason => write!(f, "{}: {detail}", self.reason),
+            _ => f.write_str(self.reason),
+        }
+    }
+}
+
+impl std::error::Error for Disconnect {}

@@ -1,0 +1,85 @@
+//! Extracts the expiry time of an X.509 certificate, which rustls does not expose.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use crate::tls::read_certificates;
+
+const INTEGER: u8 = 0x02;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+const SEQUENCE: u8 = 0x30;
+const VERSION: u8 = 0xa0;
+
+/// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
+#[must_use]
+pub fn certificate_expiry(path: &Path) -> Option<SystemTime> {
+    not_after(read_certificates(path).ok()?.first()?)
+}
+
+/// Returns the `notAfter` field of a DER certificate (RFC 5280 §4.1).
+pub(crate) fn not_after(der: &[u8]) -> Option<SystemTime> {
+    let (certificate, _) = element(der, SEQUENCE)?;
+    let (fields, _) = element(certificate, SEQUENCE)?;
+    let mut rest = element(fields, VERSION).map_or(fields, |(_, rest)| rest);
+    // Skip the serial number, the signature algorithm and the issuer.
+    for tag in [INTEGER, SEQUENCE, SEQUENCE] {
+        (_, rest) = element(rest, tag)?;
+    }
+    let (validity, _) = element(rest, SEQUENCE)?;
+    let (_not_before, rest) = element(validity, *validity.first()?)?;
+    time(rest)
+}
+
+/// Splits `bytes` into the content of the first element, which must have `tag`, and the rest.
+fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
+    let (&first, bytes) = bytes.strip_prefix(&[tag])?.split_first()?;
+    let (length, bytes) = match first {
+        0..=0x7f => (usize::from(first), bytes),
+        0x81..=0x84 => {
+            let (digits, rest) = bytes.split_at_checked(usize::from(first & 0x7f))?;
+            let digits = digits.iter().copied().map(usize::from);
+            (digits.fold(0, |sum, digit| sum << 8 | digit), rest)
+        }
+        _ => return None,
+    };
+    bytes.split_at_checked(length)
+}
+
+/// Parses a `UTCTime` (`YYMMDDHHMMSSZ`) or a `GeneralizedTime` (`YYYYMMDDHHMMSSZ`).
+fn time(bytes: &[u8]) -> Option<SystemTime> {
+    let (century, text) = match element(bytes, UTC_TIME) {
+        Some((text, _)) if *text.first()? < b'5' => ("20", text),
+        Some((text, _)) => ("19", text),
+        None => ("", element(bytes, GENERALIZED_TIME)?.0),
+    };
+    let text = format!("{century}{}", str::from_utf8(text).ok()?);
+    let field = |start| text.get(start..start + 2);
+    let date = format!("{}-{}-{}", text.get(..4)?, field(4)?, field(6)?);
+    let clock = format!("{}:{}:{}", field(8)?, field(10)?, field(12)?);
+    humantime::parse_rfc3339(&format!("{date}T{clock}Z")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn both_time_formats_are_parsed() {
+        let expected = Some(UNIX_EPOCH + Duration::from_secs(19_783 * 86_400));
+        assert_eq!(time(b"\x17\x0d240301000000Z"), expected);
+        assert_eq!(time(b"\x18\x0f20240301000000Z"), expected);
+        assert_eq!(time(b"\x17\x0d241301000000Z"), None);
+    }
+
+    #[test]
+    fn truncated_certificate_has_no_expiry() {
+        let ca = weida_testkit::TestCa::new().unwrap();
+        assert!(not_after(ca.der()).is_some());
+        for length in 0..ca.der().len() {
+            assert_eq!(not_after(&ca.der()[..length]), None, "{length} bytes");
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Dialing, TLS and the reconnect loop that all broker clients of the weida gateway share.
+//!
+//! | Task | Start with |
+//! | --- | --- |
+//! | Parse a broker URL | [`UrlSyntax`] |
+//! | Open a TCP or TLS stream | [`dial`], [`connect_tcp`], [`start_tls`] |
+//! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
+//! | Accept TLS connections | [`ServerTls`] |
+//! | Validate URLs and PEM files | [`check`] |
+
+pub mod check;
+mod dial;
+mod disconnect;
+mod expiry;
+mod pacing;
+mod pool;
+mod reconnect;
+pub mod tls;
+mod url;
+mod verifier;
+
+pub use dial::{Stream, configure_socket, connect_tcp, dial, start_tls, with_timeout};
+pub use disconnect::{Disconnect, DisconnectKind, Retry};
+pub use expiry::certificate_expiry;
+pub use pool::ServerPool;
+pub use reconnect::{Connector, Link, keep_connected};
+pub use tls::{PreparedTls, ServerTls, TlsError};
+pub use url::{BrokerUrl, UrlError, UrlSyntax};

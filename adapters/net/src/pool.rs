@@ -1,0 +1,274 @@
+//! Chooses the server for the next connection attempt, and the time of that attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+use weida_bridge::Reconnect;
+
+use crate::pacing::Pacing;
+use crate::{BrokerUrl, Disconnect, Retry};
+
+/// The maximum number of servers, including discovered ones.
+const MAX_SERVERS: usize = 64;
+/// How long [`ServerPool::avoid`] lasts.
+const AVOID_FOR: Duration = Duration::from_secs(120);
+
+/// The servers of one broker, with failover between them. Clones share their state.
+///
+/// The pool stays with a server until an attempt fails. While the broker is unreachable or rejects
+/// the login, only one of the connections that share a pool dials, and the others report its
+/// result. A hundred routes therefore cause no more attempts than one.
+#[derive(Debug, Clone)]
+pub struct ServerPool {
+    state: Arc<watch::Sender<PoolState>>,
+}
+
+#[derive(Debug)]
+struct PoolState {
+    servers: Vec<Server>,
+    current: usize,
+    redirect: Option<Redirect>,
+    /// Whether the last attempt succeeded, so that all connections may dial at once.
+    is_reachable: bool,
+    /// Whether a connection is dialing on behalf of the others.
+    is_probing: bool,
+    retry_at: Instant,
+    /// Counts failures. Attempts that started in the same round count as one failure.
+    round: u64,
+    /// The failures since the last success or delay.
+    failures_in_pass: usize,
+    last_failure: Option<(BrokerUrl, Disconnect)>,
+    pacing: Pacing,
+}
+
+#[derive(Debug)]
+struct Server {
+    url: BrokerUrl,
+    avoid_until: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Redirect {
+    url: BrokerUrl,
+    is_permanent: bool,
+}
+
+/// The result of waiting for permission to dial.
+pub(crate) enum Turn {
+    Dial(Attempt),
+    /// The attempt of another connection failed.
+    Failed(BrokerUrl, Disconnect),
+}
+
+/// Permission for one connection attempt. Dropping it lets another connection dial.
+pub(crate) struct Attempt {
+    pool: ServerPool,
+    pub(crate) url: BrokerUrl,
+    round: u64,
+    is_probe: bool,
+}
+
+impl ServerPool {
+    /// Creates a pool that tries `urls` in order.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `urls` is empty.
+    #[must_use]
+    pub fn new(urls: Vec<BrokerUrl>, reconnect: Reconnect) -> Self {
+        let state = Arc::new(watch::Sender::new(PoolState::new(urls, reconnect)));
+        Self { state }
+    }
+
+    /// Replaces the servers and the backoff settings, and allows an attempt immediately.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `urls` is empty.
+    pub fn reconfigure(&self, urls: Vec<BrokerUrl>, reconnect: Reconnect) {
+        self.state.send_modify(|state| {
+            *state = PoolState {
+                round: state.round + 1,
+                is_probing: state.is_probing,
+                ..PoolState::new(urls, reconnect)
+            };
+        });
+    }
+
+    /// Adds servers that the broker has announced, up to 64 in total.
+    pub fn discover(&self, urls: impl IntoIterator<Item = BrokerUrl>) {
+        self.state.send_modify(|state| {
+            for url in urls {
+                let mut known = state.servers.iter().map(|server| &server.url);
+                let is_known = known.any(|known| known.host == url.host && known.port == url.port);
+                if !is_known && state.servers.len() < MAX_SERVERS {
+                    debug!(%url, "discovered cluster server");
+                    state.servers.push(Server::new(url));
+                }
+            }
+        });
+    }
+
+    /// Sends the next attempts to `url`. A temporary redirect ends when an attempt fails.
+    pub fn redirect(&self, url: BrokerUrl, is_permanent: bool) {
+        let redirect = Some(Redirect { url, is_permanent });
+        self.state.send_modify(|state| state.redirect = redirect);
+    }
+
+    /// Prefers other servers to `url` for two minutes, because it is shutting down.
+    pub fn avoid(&self, url: &BrokerUrl) {
+        self.state.send_modify(|state| {
+            if let Some(server) = state.servers.iter_mut().find(|server| server.url == *url) {
+                server.avoid_until = Some(Instant::now() + AVOID_FOR);
+            }
+        });
+    }
+
+    /// Returns whether the pool has a server other than `url` that is not being avoided.
+    #[must_use]
+    pub fn has_alternative(&self, url: &BrokerUrl) -> bool {
+        let state = self.state.borrow();
+        let mut servers = state.servers.iter();
+        servers.any(|server| server.url != *url && !server.is_avoided())
+    }
+
+    pub(crate) fn settings(&self) -> Reconnect {
+        self.state.borrow().pacing.settings
+    }
+
+    /// Cancels the delay before the next attempt.
+    pub(crate) fn retry_now(&self) {
+        let now = Instant::now();
+        self.state.send_modify(|state| state.retry_at = now);
+    }
+
+    /// Waits until the caller may dial, or until another connection's attempt fails. Cancel safe.
+    pub(crate) async fn turn(&self) -> Turn {
+        let mut changes = self.state.subscribe();
+        let first_round = changes.borrow().round;
+        loop {
+            let (mut turn, mut wake_at) = (None, None);
+            self.state.send_if_modified(|state| {
+                let is_due = state.retry_at <= Instant::now();
+                if state.is_reachable || (is_due && !state.is_probing) {
+                    state.is_probing |= !state.is_reachable;
+                    turn = Some(Turn::Dial(Attempt {
+                        pool: self.clone(),
+                        url: state.select_server(),
+                        round: state.round,
+                        is_probe: !state.is_reachable,
+                    }));
+                } else if state.round != first_round
+                    && let Some((url, failure)) = state.last_failure.clone()
+                {
+                    turn = Some(Turn::Failed(url, failure));
+                } else if !is_due {
+                    wake_at = Some(state.retry_at);
+                }
+                false
+            });
+            if let Some(turn) = turn {
+                return turn;
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
+            }
+        }
+    }
+}
+
+impl Attempt {
+    pub(crate) fn succeeded(self) {
+        self.pool.state.send_modify(|state| {
+            state.is_reachable = true;
+            state.failures_in_pass = 0;
+            state.last_failure = None;
+            state.pacing.reset();
+        });
+    }
+
+    /// Records a failure, and returns the time until the pool allows the next attempt.
+    pub(crate) fn failed(self, failure: &Disconnect) -> Duration {
+        if failure.retry == Retry::Now {
+            return Duration::ZERO;
+        }
+        let now = Instant::now();
+        self.pool.state.send_modify(|state| {
+            if state.round != self.round {
+                return;
+            }
+            state.round += 1;
+            state.is_reachable = false;
+            state.last_failure = Some((self.url.clone(), failure.clone()));
+            state.redirect.take_if(|redirect| !redirect.is_permanent);
+            state.current = (state.current + 1) % state.servers.len();
+            state.failures_in_pass += 1;
+            let has_untried =
+                state.redirect.is_none() && state.failures_in_pass < state.servers.len();
+            state.retry_at = now;
+            if failure.retry != Retry::Backoff || !has_untried {
+                state.failures_in_pass = 0;
+                state.retry_at += state.pacing.next(failure.retry);
+            }
+        });
+        let retry_at = self.pool.state.borrow().retry_at;
+        retry_at.saturating_duration_since(now)
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        if self.is_probe {
+            self.pool
+                .state
+                .send_modify(|state| state.is_probing = false);
+        }
+    }
+}
+
+impl PoolState {
+    fn new(urls: Vec<BrokerUrl>, reconnect: Reconnect) -> Self {
+        assert!(!urls.is_empty(), "a broker needs at least one URL");
+        Self {
+            servers: urls.into_iter().map(Server::new).collect(),
+            current: 0,
+            redirect: None,
+            is_reachable: false,
+            is_probing: false,
+            retry_at: Instant::now(),
+            round: 0,
+            failures_in_pass: 0,
+            last_failure: None,
+            pacing: Pacing::new(reconnect),
+        }
+    }
+
+    /// Returns the server to dial. An avoided server is used only if there is no other.
+    fn select_server(&mut self) -> BrokerUrl {
+        if let Some(redirect) = &self.redirect {
+            return redirect.url.clone();
+        }
+        let count = self.servers.len();
+        let mut order = (0..count).map(|offset| (self.current + offset) % count);
+        let preferred = order.find(|index| !self.servers[*index].is_avoided());
+        self.current = preferred.unwrap_or(self.current);
+        self.servers[self.current].url.clone()
+    }
+}
+
+impl Server {
+    const fn new(url: BrokerUrl) -> Self {
+        Self {
+            url,
+            avoid_until: None,
+        }
+    }
+
+    fn is_avoided(&self) -> bool {
+        self.avoid_until.is_some_and(|until| until > Instant::now())
+    }
+}

@@ -1,0 +1,191 @@
+//! The loop that keeps one connection to a broker open.
+//!
+//! ```text
+//!   ┌─> wait for the delay and the pool ─> connect ─> serve ─┐
+//!   └──────────── report the Disconnect <─────┴──────────────┘
+//! ```
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, field, info, warn};
+use weida_bridge::Claim;
+use weida_bridge::status::{BrokerState, ConnectionStatus};
+
+use crate::pacing::Pacing;
+use crate::pool::{Attempt, Turn};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, ServerPool};
+
+/// The protocol-specific part of a broker connection. [`keep_connected`] drives it.
+pub trait Connector: Send {
+    /// An open, authenticated connection.
+    type Connection: Send;
+
+    /// Dials `url` and performs the protocol's handshake, within `connect_timeout`.
+    ///
+    /// The future is dropped on shutdown.
+    fn connect(
+        &mut self,
+        url: &BrokerUrl,
+    ) -> impl Future<Output = Result<Self::Connection, Disconnect>> + Send;
+
+    /// Uses the connection until it ends, and closes it.
+    ///
+    /// The future is never dropped early. It must drain and return [`Disconnect::SHUTDOWN`] once
+    /// [`Link::shutdown`] is cancelled, and return [`Disconnect::REQUESTED`] once
+    /// [`ConnectionStatus::reconnect_requested`] completes.
+    fn serve(
+        &mut self,
+        connection: Self::Connection,
+        link: Link<'_>,
+    ) -> impl Future<Output = Disconnect> + Send;
+
+    /// Reports to the routes that there is no connection, usually with
+    /// [`Disconnect::route_state`]. Called after every connection and failed attempt, including
+    /// those of other connections in the same pool, but not on shutdown.
+    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect);
+
+    /// Returns the version to show in the broker's status.
+    fn version(&self, _connection: &Self::Connection) -> Option<String> {
+        None
+    }
+
+    /// Does background work while the loop waits between attempts. Returning ends the wait, for
+    /// example after a configuration change. Must be cancel safe, and is polled at least once
+    /// before each attempt.
+    fn idle(&mut self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+}
+
+/// The context of an open connection.
+#[derive(Debug, Clone, Copy)]
+pub struct Link<'a> {
+    /// The server at the other end.
+    pub url: &'a BrokerUrl,
+    /// The status of this connection, which is `running` when `serve` starts.
+    pub status: &'a ConnectionStatus,
+    /// Cancelled when the component stops.
+    pub shutdown: &'a CancellationToken,
+}
+
+/// Connects, serves and reconnects until `shutdown` is cancelled.
+///
+/// The loop handles failover and backoff, updates `status` and the connection metrics, and logs
+/// each new reason for a disconnect once.
+pub async fn keep_connected<C: Connector>(
+    connector: &mut C,
+    pool: &ServerPool,
+    status: ConnectionStatus,
+    shutdown: &CancellationToken,
+) {
+    let mut pacing = Pacing::new(pool.settings());
+    let mut delay = Duration::ZERO;
+    loop {
+        let waiting = wait_for_turn(connector, pool, &status, delay);
+        let Some(attempt) = shutdown.run_until_cancelled(waiting).await else {
+            break;
+        };
+        let url = attempt.url.clone();
+        debug!(%url, "connecting to broker");
+        let connecting = Box::pin(connector.connect(&url));
+        let (disconnect, retry_in) = match shutdown.run_until_cancelled(connecting).await {
+            None => break,
+            Some(Err(failure)) => {
+                // The pool enforces this delay, for all of its connections.
+                delay = Duration::ZERO;
+                let retry_in = attempt.failed(&failure);
+                (failure, retry_in)
+            }
+            Some(Ok(connection)) => {
+                attempt.succeeded();
+                let (opened, version) = (Instant::now(), connector.version(&connection));
+                info!(addr = %url, version, "connected");
+                status.set_connected(version);
+                let link = Link {
+                    url: &url,
+                    status: &status,
+                    shutdown,
+                };
+                let disconnect = Box::pin(connector.serve(connection, link)).await;
+                if pacing.settings != pool.settings() {
+                    pacing = Pacing::new(pool.settings());
+                }
+                delay = pacing.after_connection(&disconnect, opened.elapsed());
+                (disconnect, delay)
+            }
+        };
+        if disconnect.kind == DisconnectKind::Shutdown {
+            break;
+        }
+        status.broker().count_disconnect(disconnect.kind.as_str());
+        log(&disconnect, &url, retry_in, &status);
+        report(connector, &status, &url, &disconnect);
+    }
+    let label = DisconnectKind::Shutdown.as_str();
+    status.broker().count_disconnect(label);
+}
+
+/// Waits for `delay`, and then until the pool allows an attempt.
+async fn wait_for_turn<C: Connector>(
+    connector: &mut C,
+    pool: &ServerPool,
+    status: &ConnectionStatus,
+    delay: Duration,
+) -> Attempt {
+    let mut not_before = (!delay.is_zero()).then(|| Instant::now() + delay);
+    loop {
+        let turn = async move {
+            if let Some(deadline) = not_before {
+                sleep_until(deadline).await;
+            }
+            pool.turn().await
+        };
+        let turn = tokio::select! {
+            biased;
+            () = connector.idle() => None,
+            () = status.reconnect_requested() => None,
+            turn = turn => Some(turn),
+        };
+        not_before = None;
+        match turn {
+            Some(Turn::Dial(attempt)) => return attempt,
+            Some(Turn::Failed(url, failure)) => report(connector, status, &url, &failure),
+            None => {
+                status.clear_reconnect_request();
+                pool.retry_now();
+            }
+        }
+    }
+}
+
+fn log(disconnect: &Disconnect, url: &BrokerUrl, retry_in: Duration, status: &ConnectionStatus) {
+    let reason = disconnect.reason;
+    let detail = disconnect.detail.as_deref().map(Claim).map(field::debug);
+    let is_repeated = status.broker().snapshot().reason.as_deref() == Some(reason);
+    if disconnect.kind == DisconnectKind::Requested {
+        info!(reason, "reconnecting to broker");
+    } else if is_repeated || disconnect.is_route_only {
+        debug!(reason, addr = %url, detail, ?retry_in, "no connection to the broker");
+    } else {
+        warn!(reason, addr = %url, detail, ?retry_in, "no connection to the broker");
+    }
+}
+
+fn report<C: Connector>(
+    connector: &mut C,
+    status: &ConnectionStatus,
+    url: &BrokerUrl,
+    disconnect: &Disconnect,
+) {
+    if !disconnect.is_route_only {
+        let state = match disconnect.is_broken {
+            true => BrokerState::Broken,
+            false => BrokerState::Connecting,
+        };
+        status.set(state, Some(disconnect.reason.into()));
+    }
+    connector.disconnected(url, disconnect);
+}

@@ -1,0 +1,244 @@
+//! Builds rustls configurations from PEM files.
+//!
+//! Every configuration offers TLS 1.2 and 1.3 with the `ring` provider. The process-wide default
+//! provider is neither used nor set.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use arc_swap::ArcSwap;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use tokio_rustls::TlsAcceptor;
+use weida_bridge::config::{ClientAuth, ClientTlsConfig, MIB, ServerTlsConfig, files};
+
+use crate::verifier::FixedNameVerifier;
+
+/// The reason why TLS could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file could not be read.
+    #[error("cannot read {}: {error}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        error: io::Error,
+    },
+    /// A file is malformed or lacks the expected PEM section.
+    #[error("{} contains no valid PEM {expected}", path.display())]
+    Pem {
+        /// The file.
+        path: PathBuf,
+        /// The kind of section, such as `certificate`.
+        expected: &'static str,
+    },
+    /// A key or certificate is unusable.
+    #[error("invalid certificate or key: {0}")]
+    Rustls(#[from] rustls::Error),
+    /// The client CAs or revocation lists are unusable.
+    #[error("invalid client CA or revocation list: {0}")]
+    Verifier(#[from] VerifierBuilderError),
+}
+
+/// Builds a client configuration. Without a `ca_file`, it trusts the system's root certificates.
+///
+/// # Errors
+///
+/// Fails if a file is unreadable or invalid.
+pub fn client_config(
+    config: Option<&ClientTlsConfig>,
+    alpn: &[&[u8]],
+) -> Result<ClientConfig, TlsError> {
+    let roots = client_roots(config)?;
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
+    let identity = config.and_then(|tls| tls.cert_file.as_deref().zip(tls.key_file.as_deref()));
+    let mut client = match identity {
+        Some((chain, key)) => {
+            builder.with_client_auth_cert(read_certificates(chain)?, read_private_key(key)?)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    client.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+    Ok(client)
+}
+
+/// Builds a client configuration that verifies `server_name` instead of the dialed host, for a
+/// library that performs the handshake itself.
+///
+/// # Errors
+///
+/// Fails if a file is unreadable or invalid, or if `server_name` is not a host name.
+pub fn client_config_with_server_name(
+    config: Option<&ClientTlsConfig>,
+) -> Result<ClientConfig, TlsError> {
+    let mut client = client_config(config, &[])?;
+    if let Some(name) = config.and_then(|config| config.server_name.as_deref()) {
+        let verifier = Arc::new(FixedNameVerifier::new(name, client_roots(config)?)?);
+        client.dangerous().set_certificate_verifier(verifier);
+    }
+    Ok(client)
+}
+
+fn client_roots(config: Option<&ClientTlsConfig>) -> Result<RootCertStore, TlsError> {
+    if let Some(path) = config.and_then(|config| config.ca_file.as_deref()) {
+        return read_roots(path);
+    }
+    // A system store often has a few certificates that rustls cannot parse.
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    Ok(roots)
+}
+
+/// Builds a server configuration with session tickets. A client that offers no ALPN is accepted.
+///
+/// # Errors
+///
+/// Fails if a file is unreadable or invalid.
+pub fn server_config(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = match (config.client_auth(), &config.client_ca_file) {
+        (ClientAuth::None, _) | (_, None) => builder.with_no_client_auth(),
+        (client_auth, Some(path)) => {
+            let roots = Arc::new(read_roots(path)?);
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+            if let Some(path) = &config.client_crl_file {
+                verifier = verifier.with_crls(read_revocation_lists(path)?);
+            }
+            if client_auth == ClientAuth::Optional {
+                verifier = verifier.allow_unauthenticated();
+            }
+            builder.with_client_cert_verifier(verifier.build()?)
+        }
+    };
+    let chain = read_certificates(&config.cert_file)?;
+    let mut server = builder.with_single_cert(chain, read_private_key(&config.key_file)?)?;
+    server.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+    server.ticketer = ring::Ticketer::new()?;
+    Ok(server)
+}
+
+/// The TLS configuration of a listener, which a reload can replace. Clones share it.
+#[derive(Clone)]
+pub struct ServerTls {
+    active: Arc<ArcSwap<ServerConfig>>,
+}
+
+/// New certificates for a [`ServerTls`]. Dropping this value changes nothing.
+#[derive(Debug)]
+#[must_use = "the listener serves the old certificates until this is committed"]
+pub struct PreparedTls {
+    target: ServerTls,
+    next: Arc<ServerConfig>,
+}
+
+impl ServerTls {
+    /// Reads the files of `config`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid.
+    pub fn load(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<Self, TlsError> {
+        let active = Arc::new(ArcSwap::from_pointee(server_config(config, alpn)?));
+        Ok(Self { active })
+    }
+
+    /// Reads the files of `config` for a reload. The ALPN protocols stay the same.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid. The active certificates stay in use.
+    pub fn prepare_reload(&self, config: &ServerTlsConfig) -> Result<PreparedTls, TlsError> {
+        let mut next = server_config(config, &[])?;
+        next.alpn_protocols = self.active.load().alpn_protocols.clone();
+        Ok(PreparedTls {
+            target: self.clone(),
+            next: Arc::new(next),
+        })
+    }
+
+    /// Returns an acceptor with the active certificates. Call it for every connection.
+    #[must_use]
+    pub fn acceptor(&self) -> TlsAcceptor {
+        TlsAcceptor::from(self.active.load_full())
+    }
+}
+
+impl PreparedTls {
+    /// Activates the certificates for new connections. Open connections are not affected.
+    pub fn commit(self) {
+        self.target.active.store(self.next);
+    }
+}
+
+impl fmt::Debug for ServerTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerTls").finish_non_exhaustive()
+    }
+}
+
+/// Reads all certificates of a PEM file.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, malformed, or has no certificate.
+pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    read_pem(path, "certificate")
+}
+
+/// Reads the first private key of a PEM file.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, malformed, or has no private key.
+pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    Ok(read_pem(path, "private key")?.swap_remove(0))
+}
+
+fn read_revocation_lists(
+    path: &Path,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    read_pem(path, "revocation list")
+}
+
+fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in read_certificates(path)? {
+        roots.add(certificate)?;
+    }
+    Ok(roots)
+}
+
+fn read_pem<T: PemObject>(path: &Path, expected: &'static str) -> Result<Vec<T>, TlsError> {
+    let bytes = files::read_small(path, MIB).map_err(|error| TlsError::Read {
+        path: path.into(),
+        error,
+    })?;
+    parse_pem(&bytes, path, expected)
+}
+
+/// Parses all sections of type `T`. There is at least one.
+pub(crate) fn parse_pem<T: PemObject>(
+    bytes: &[u8],
+    path: &Path,
+    expected: &'static str,
+) -> Result<Vec<T>, TlsError> {
+    match T::pem_slice_iter(bytes).collect::<Result<Vec<T>, _>>() {
+        Ok(sections) if !sections.is_empty() => Ok(sections),
+        _ => Err(TlsError::Pem {
+            path: path.into(),
+            expected,
+        }),
+    }
+}
+
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}

@@ -1,0 +1,187 @@
+//! Broker URLs of the form `scheme://host[:port][/path]`.
+
+use std::fmt;
+use std::net::IpAddr;
+
+/// The URL schemes and default ports of one protocol.
+///
+/// ```
+/// use weida_net::UrlSyntax;
+///
+/// const HTTP: UrlSyntax = UrlSyntax {
+///     plain_scheme: "http",
+///     plain_port: 80,
+///     tls_scheme: "https",
+///     tls_port: 443,
+///     has_path: true,
+/// };
+/// let url = HTTP.parse("https://example.org/a%2Fb")?;
+/// assert_eq!((&*url.host, url.port, url.tls, &*url.path), ("example.org", 443, true, "a/b"));
+/// # Ok::<(), weida_net::UrlError>(())
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UrlSyntax {
+    /// The scheme without TLS.
+    pub plain_scheme: &'static str,
+    /// The default port without TLS.
+    pub plain_port: u16,
+    /// The scheme with TLS.
+    pub tls_scheme: &'static str,
+    /// The default port with TLS.
+    pub tls_port: u16,
+    /// Whether a URL may have one path segment, such as a virtual host.
+    pub has_path: bool,
+}
+
+/// The address of a broker. It never contains a login, so it is safe to log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BrokerUrl {
+    /// The scheme, without `://`.
+    pub scheme: &'static str,
+    /// A host name or an IP address, without brackets.
+    pub host: Box<str>,
+    /// The TCP port.
+    pub port: u16,
+    /// Whether the scheme requires TLS.
+    pub tls: bool,
+    /// The percent-decoded path without its leading slash. Empty if the URL has none.
+    pub path: Box<str>,
+}
+
+/// The reason why a URL is invalid. It does not repeat the URL, which may contain a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// The scheme is missing or belongs to another protocol.
+    #[error("the URL must start with {0}:// or {1}://")]
+    Scheme(&'static str, &'static str),
+    /// The URL contains a user name or a password.
+    #[error("the URL must not contain a user name or password")]
+    Login,
+    /// The host is missing.
+    #[error("the URL has no host")]
+    Host,
+    /// The port is not a number or is out of range.
+    #[error("the port must be a number from 1 to 65535")]
+    Port,
+    /// The path has several segments, is not percent-encoded UTF-8, or is too long.
+    #[error("the path must be one percent-encoded segment of at most 255 bytes")]
+    Path,
+    /// The URL has a query, a fragment, a space, or a path that the protocol does not use.
+    #[error("the URL has unexpected text after the host and port")]
+    Trailing,
+}
+
+impl UrlSyntax {
+    /// Parses a URL.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first problem with `text`.
+    pub fn parse(&self, text: &str) -> Result<BrokerUrl, UrlError> {
+        let (tls, rest) = match text.split_once("://") {
+            Some((scheme, rest)) if scheme == self.plain_scheme => (false, rest),
+            Some((scheme, rest)) if scheme == self.tls_scheme => (true, rest),
+            _ => return Err(UrlError::Scheme(self.plain_scheme, self.tls_scheme)),
+        };
+        // A password may contain a slash, so this comes before the path is split off.
+        reject_extras(rest)?;
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        if !path.is_empty() && !self.has_path {
+            return Err(UrlError::Trailing);
+        }
+        Ok(BrokerUrl {
+            path: percent_decode(path).ok_or(UrlError::Path)?,
+            ..self.parse_authority(authority, tls)?
+        })
+    }
+
+    /// Parses `host`, `host:port` or `[IPv6]:port`, the form in which brokers name other servers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first problem with `text`.
+    pub fn parse_authority(&self, text: &str, tls: bool) -> Result<BrokerUrl, UrlError> {
+        reject_extras(text)?;
+        if text.contains('/') {
+            return Err(UrlError::Trailing);
+        }
+        let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            Some((host, "")) => (host, None),
+            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or(UrlError::Port)?)),
+            None => match text.split_once(':') {
+                Some((host, port)) => (host, Some(port)),
+                None => (text, None),
+            },
+        };
+        if host.is_empty() {
+            return Err(UrlError::Host);
+        }
+        let (scheme, default_port) = match tls {
+            true => (self.tls_scheme, self.tls_port),
+            false => (self.plain_scheme, self.plain_port),
+        };
+        let port = port.map_or(Ok(default_port), str::parse);
+        Ok(BrokerUrl {
+            scheme,
+            host: host.into(),
+            port: port.ok().filter(|port| *port > 0).ok_or(UrlError::Port)?,
+            tls,
+            path: Box::default(),
+        })
+    }
+}
+
+impl BrokerUrl {
+    /// Returns whether the host is `localhost` or a loopback address.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        &*self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+}
+
+impl fmt::Display for BrokerUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (scheme, host, port) = (self.scheme, &self.host, self.port);
+        match host.contains(':') {
+            true => write!(f, "{scheme}://[{host}]:{port}")?,
+            false => write!(f, "{scheme}://{host}:{port}")?,
+        }
+        if !self.path.is_empty() {
+            f.write_str("/")?;
+        }
+        for byte in self.path.bytes() {
+            match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                true => write!(f, "{}", char::from(byte))?,
+                false => write!(f, "%{byte:02X}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn reject_extras(text: &str) -> Result<(), UrlError> {
+    if text.contains('@') {
+        Err(UrlError::Login)
+    } else if text.contains(['?', '#', ' ']) {
+        Err(UrlError::Trailing)
+    } else {
+        Ok(())
+    }
+}
+
+fn percent_decode(text: &str) -> Option<Box<str>> {
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        decoded.push(match byte {
+            b'/' => return None,
+            b'%' => {
+                let mut digit = || char::from(bytes.next()?).to_digit(16);
+                u8::try_from(digit()? << 4 | digit()?).ok()?
+            }
+            byte => byte,
+        });
+    }
+    let decoded = String::from_utf8(decoded).ok()?;
+    (decoded.len() <= 255).then(|| decoded.into())
+}

@@ -1,0 +1,167 @@
+//! The reconnect loop, in virtual time.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::Reconnect;
+use weida_bridge::status::{BrokerState, BrokerStatus};
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, Link, Retry, ServerPool, UrlSyntax,
+    keep_connected,
+};
+
+const URLS: UrlSyntax = UrlSyntax {
+    plain_scheme: "test",
+    plain_port: 1,
+    tls_scheme: "tests",
+    tls_port: 2,
+    has_path: false,
+};
+
+/// A connector whose behaviour depends on the host name.
+#[derive(Clone)]
+struct Scripted {
+    start: Instant,
+    attempts: Arc<Mutex<Vec<String>>>,
+    reports: usize,
+}
+
+impl Connector for Scripted {
+    type Connection = ();
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<(), Disconnect> {
+        let attempt = format!("{}@{}", url.host, self.start.elapsed().as_millis());
+        self.attempts.lock().expect("not poisoned").push(attempt);
+        let failure = Disconnect::new(DisconnectKind::Unreachable, "down");
+        match &*url.host {
+            "up" | "flapping" => Ok(()),
+            "denied" => Err(failure.broken().with_retry(Retry::Slow)),
+            _ => Err(failure),
+        }
+    }
+
+    async fn serve(&mut self, (): (), link: Link<'_>) -> Disconnect {
+        if &*link.url.host == "flapping" {
+            return Disconnect::new(DisconnectKind::Lost, "lost").with_progress(true);
+        }
+        tokio::select! {
+            () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
+            () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+        }
+    }
+
+    fn disconnected(&mut self, _: &BrokerUrl, _: &Disconnect) {
+        self.reports += 1;
+    }
+}
+
+fn url(host: &str) -> BrokerUrl {
+    URLS.parse_authority(host, false).expect("a valid host")
+}
+
+fn pool(hosts: &[&str]) -> ServerPool {
+    let reconnect = Reconnect {
+        jitter: 0.0,
+        ..Reconnect::default()
+    };
+    ServerPool::new(hosts.iter().copied().map(url).collect(), reconnect)
+}
+
+/// Runs `count` connections until `scenario` ends, and returns their attempts as `host@millis`.
+async fn attempts(
+    pool: &ServerPool,
+    count: usize,
+    scenario: impl AsyncFnOnce(&BrokerStatus),
+) -> Vec<String> {
+    let (status, shutdown) = (BrokerStatus::default(), CancellationToken::new());
+    let first = Scripted {
+        start: Instant::now(),
+        attempts: Arc::default(),
+        reports: 0,
+    };
+    let mut connectors = vec![first.clone(); count];
+    let loops = connectors
+        .iter_mut()
+        .map(|connector| keep_connected(connector, pool, status.connection(), &shutdown));
+    tokio::join!(futures_util::future::join_all(loops), async {
+        scenario(&status).await;
+        shutdown.cancel();
+    });
+    let attempts = first.attempts.lock().expect("not poisoned").clone();
+    if attempts.len() > 1 {
+        assert!(connectors.iter().all(|connector| connector.reports > 0));
+    }
+    attempts
+}
+
+async fn millis(count: u64) {
+    sleep(Duration::from_millis(count)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_server_is_tried_before_the_backoff() {
+    let attempts = attempts(&pool(&["a", "b"]), 1, async |_| millis(700).await).await;
+    assert_eq!(attempts, ["a@0", "b@0", "a@200", "b@200", "a@600", "b@600"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_that_share_a_pool_dial_one_at_a_time() {
+    let attempts = attempts(&pool(&["a"]), 100, async |_| millis(700).await).await;
+    assert_eq!(attempts, ["a@0", "a@200", "a@600"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_login_is_retried_slowly_unless_an_operator_asks() {
+    let pool = pool(&["denied"]);
+    let attempts = attempts(&pool, 1, async |status| {
+        millis(40_000).await;
+        assert_eq!(status.snapshot().state, BrokerState::Broken);
+        status.request_reconnect();
+        millis(1).await;
+    });
+    assert_eq!(attempts.await, ["denied@0", "denied@30000", "denied@40000"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_reconnect_returns_to_the_working_server() {
+    let pool = pool(&["a", "up"]);
+    let attempts = attempts(&pool, 1, async |status| {
+        millis(10).await;
+        status.request_reconnect();
+        millis(10).await;
+        let snapshot = status.snapshot();
+        assert_eq!(
+            (snapshot.state, snapshot.connects),
+            (BrokerState::Running, 2)
+        );
+    });
+    assert_eq!(attempts.await, ["a@0", "up@0", "up@10"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_connections_back_off() {
+    let attempts = attempts(&pool(&["flapping"]), 1, async |_| millis(700).await).await;
+    assert_eq!(attempts, ["flapping@0", "flapping@200", "flapping@600"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn avoided_server_gives_way_to_a_discovered_one() {
+    let pool = pool(&["a"]);
+    assert!(!pool.has_alternative(&url("a")));
+    pool.discover([url("a"), url("up")]);
+    pool.avoid(&url("a"));
+    assert_eq!(
+        attempts(&pool, 1, async |_| millis(1).await).await,
+        ["up@0"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn temporary_redirect_ends_when_it_fails() {
+    let pool = pool(&["up"]);
+    pool.redirect(url("a"), false);
+    let attempts = attempts(&pool, 1, async |_| millis(300).await).await;
+    assert_eq!(attempts, ["a@0", "up@200"]);
+}

@@ -1,0 +1,98 @@
+//! The socket types that the gateway can use.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::zmtp::SocketType;
+
+/// The type of the gateway's own socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SocketPattern {
+    /// Publishes to SUB and XSUB peers.
+    Pub,
+    /// Subscribes to PUB and XPUB peers.
+    Sub,
+    /// The same as `pub`.
+    XPub,
+    /// The same as `sub`.
+    XSub,
+    /// Sends each message to one PULL peer, in turn.
+    Push,
+    /// Receives from PUSH peers.
+    Pull,
+    /// The same as `dealer`, with one request at a time.
+    Req,
+    /// The same as `router`, with one request per connection at a time.
+    Rep,
+    /// Sends requests to REP and ROUTER peers, in turn.
+    Dealer,
+    /// Receives requests from REQ and DEALER peers.
+    Router,
+}
+
+impl SocketPattern {
+    /// Returns the value of the `pattern` key.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Pub => "pub",
+            Self::Sub => "sub",
+            Self::XPub => "xpub",
+            Self::XSub => "xsub",
+            Self::Push => "push",
+            Self::Pull => "pull",
+            Self::Req => "req",
+            Self::Rep => "rep",
+            Self::Dealer => "dealer",
+            Self::Router => "router",
+        }
+    }
+
+    /// Returns whether the socket is a route source. Otherwise it is a destination.
+    pub(super) const fn is_source(self) -> bool {
+        matches!(
+            self,
+            Self::Sub | Self::XSub | Self::Pull | Self::Router | Self::Rep
+        )
+    }
+
+    /// Returns whether the first frame of its messages is a topic.
+    pub(super) const fn has_topics(self) -> bool {
+        matches!(self, Self::Pub | Self::XPub | Self::Sub | Self::XSub)
+    }
+
+    /// Returns whether the socket carries requests and replies.
+    pub(super) const fn has_requests(self) -> bool {
+        matches!(self, Self::Req | Self::Rep | Self::Dealer | Self::Router)
+    }
+
+    /// Returns whether only one request is pending at a time.
+    pub(super) const fn is_lock_step(self) -> bool {
+        matches!(self, Self::Rep | Self::Req)
+    }
+
+    /// Returns the pattern of a weida end that reacts to a slow consumer in the same way.
+    pub(super) const fn weida_pattern(self) -> &'static str {
+        match self {
+            Self::Sub | Self::XSub => "publish",
+            Self::Pub | Self::XPub => "subscribe",
+            Self::Pull => "push",
+            Self::Push => "pull",
+            Self::Router | Self::Rep => "request",
+            Self::Dealer | Self::Req => "reply",
+        }
+    }
+
+    /// Returns the socket type on the wire.
+    pub(super) const fn socket_type(self) -> SocketType {
+        match self {
+            Self::Pub | Self::XPub => SocketType::XPub,
+            Self::Sub | Self::XSub => SocketType::Sub,
+            Self::Push => SocketType::Push,
+            Self::Pull => SocketType::Pull,
+            Self::Router | Self::Rep => SocketType::Router,
+            Self::Dealer | Self::Req => SocketType::Dealer,
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The settings of a running socket, with all defaults derived.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_bridge::Route;
+use weida_bridge::auth::AclRule;
+use weida_bridge::config::{Bind, Limits};
+
+use super::config::OnError;
+use super::intake::OVERHEAD_BYTES;
+use super::{FrameLayout, SocketPattern, TopicEncoding};
+use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
+use crate::{CurveKey, CurveSecret, SocketOptions};
+
+/// Everything about a socket that a reload cannot change without closing it.
+#[derive(Debug, Clone)]
+pub struct SocketSettings {
+    /// The name of the listener or broker.
+    pub name: Arc<str>,
+    /// The socket type.
+    pub pattern: SocketPattern,
+    /// Whether the socket is a listener or a broker.
+    pub side: Side,
+    /// The endpoints to bind, and their addresses.
+    pub bind: Vec<(String, Bind)>,
+    /// The endpoints to connect to, all at once.
+    pub connect: Vec<String>,
+    /// The socket options. A listener's `security` comes from its [`Auth`] instead.
+    pub options: SocketOptions,
+    /// The largest payload.
+    pub max_message_bytes: usize,
+    /// The ACL rules of a listener. The first one that matches a peer decides.
+    pub acl: Vec<AclRule>,
+    /// The limits of the process.
+    pub limits: Limits,
+    /// How long a shutdown may wait for messages in flight.
+    pub drain_timeout: Duration,
+}
+
+/// The role of a socket.
+#[derive(Debug, Clone)]
+pub enum Side {
+    /// Peers authenticate to the gateway, and the ACL rules apply to them.
+    Listener(Auth),
+    /// The gateway authenticates to the peers, and trusts them.
+    Broker,
+}
+
+/// How a listener authenticates its peers.
+#[derive(Debug, Clone)]
+pub enum Auth {
+    /// Every peer is `anonymous`.
+    Anonymous,
+    /// By user name and password.
+    Plain,
+    /// By CURVE key.
+    Curve {
+        /// The listener's long-term secret key.
+        secret: CurveSecret,
+        /// The keys that may connect. `None` leaves it to the ACL rules.
+        allowed: Option<BTreeSet<CurveKey>>,
+    },
+}
+
+impl SocketSettings {
+    /// Returns [`options`](Self::options) with the values that the adapter depends on.
+    pub(super) fn effective_options(&self) -> SocketOptions {
+        use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
+        let mut options = self.options.clone();
+        options.max_message_bytes = (self.max_message_bytes + OVERHEAD_BYTES) as u64;
+        if let Side::Listener(auth) = &self.side {
+            options.security = match auth {
+                Auth::Anonymous => Security::Null,
+                Auth::Plain => Security::PlainServer(PlainAuth::Zap),
+                Auth::Curve { secret, .. } => Security::CurveServer {
+                    secret: secret.clone(),
+                    auth: CurveAuth::Zap,
+                },
+            };
+            // With a domain, the ZAP handler is also called for the NULL mechanism.
+            "weida".clone_into(&mut options.zap_domain);
+        }
+        match self.pattern {
+            // A subscription must pass the ACL before it delivers anything.
+            Pub | XPub => options.xpub_manual = true,
+            // Messages must not queue for a disconnected peer while other peers are idle.
+            Push | Dealer | Req => options.immediate = true,
+            // Only a peer with the same key or login may take over a routing ID.
+            Router | Rep => options.router_duplicate = DuplicatePolicy::HandoverIfSameKey,
+            Sub | XSub | Pull => {}
+        }
+        options
+    }
+}
+
+/// The routes of a socket. One of the two lists is empty, depending on the socket type.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct SocketRoutes {
+    /// The routes that the socket feeds.
+    pub sources: Vec<SourceRoute>,
+    /// The routes that the socket delivers.
+    pub sinks: Vec<SinkRoute>,
+}
+
+/// A route whose source is a socket.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SourceRoute {
+    /// The settings that all adapters share.
+    pub route: Route,
+    /// SUB: the subscriptions. An empty prefix matches everything.
+    pub prefixes: Vec<Vec<u8>>,
+    /// SUB: whether to subscribe only while the destination has subscribers.
+    pub on_demand: bool,
+    /// The frames of a message.
+    pub frames: FrameLayout,
+    /// How topic frames are converted to text.
+    pub topic_encoding: TopicEncoding,
+    /// ROUTER: what a requester receives when its request fails.
+    pub on_error: OnError,
+    /// ROUTER: the most pending requests of one peer.
+    pub max_pending_per_peer: usize,
+    /// ROUTER: the most pending requests of all peers.
+    pub max_pending: usize,
+}
+
+/// A route whose destination is a socket.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SinkRoute {
+    /// The settings that all adapters share.
+    pub route: Route,
+    /// The frames of a message.
+    pub frames: FrameLayout,
+    /// How topics are converted to topic frames.
+    pub topic_encoding: TopicEncoding,
+    /// PUB: whether to refuse a prefix that ends inside a topic segment.
+    pub strict_prefixes: bool,
+    /// PUB: whether a message waits while all its subscribers are at their high-water mark.
+    /// Otherwise it is dropped.
+    pub waits_for_room: bool,
+    /// DEALER: the most pending requests.
+    pub max_pending: usize,
+}

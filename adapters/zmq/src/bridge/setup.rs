@@ -1,0 +1,49 @@
+//! How the `init` and `bridge` commands describe a ZeroMQ peer.
+
+use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, Question, UrlScheme};
+
+pub(crate) const SETUP: BrokerSetup = BrokerSetup {
+    name: "zmq",
+    product: "ZeroMQ PUB or SUB socket",
+    example: "tcp://HOST:PORT",
+    schemes: &[UrlScheme {
+        name: "tcp",
+        written: "tcp",
+        port: None,
+        tls: false,
+    }],
+    has_path: false,
+    has_login: false,
+    greeting: None,
+    broker_keys: |reads, _| match reads {
+        true => "pattern = \"sub\"\n",
+        false => "pattern = \"pub\"\n",
+    },
+    source: EndSetup {
+        keys: &[(Field::Topic, "topic")],
+        needs: &[],
+        complete: |_| {},
+        questions: &[Question::new(
+            Field::Topic,
+            "Topic prefix to read (empty reads everything)",
+        )],
+        client: |_| None,
+    },
+    sink: EndSetup {
+        keys: &[(Field::Topic, "topic")],
+        needs: &[],
+        complete: |_| {},
+        questions: &[],
+        client: |_| None,
+    },
+    join: JoinSetup {
+        field: Field::Topic,
+        default: Some(""),
+        has_copies: true,
+        source_keys: &[],
+        sink_keys: None,
+        peer_keys: &[],
+    },
+    listener: None,
+    clients: "",
+};

@@ -1,0 +1,150 @@
+//! The operations of a server.
+
+use bytes::{Bytes, BytesMut};
+
+use super::client::{message, words};
+use super::decoder::{Decoded, FromLine, Op, take};
+use super::line::{self, Announced, Json, Line};
+use super::{Limits, Violation};
+
+/// An operation of a server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServerOp {
+    /// `INFO`.
+    Info(Json),
+    /// A message of a subscription.
+    Message(Message),
+    /// `PING`.
+    Ping,
+    /// `PONG`.
+    Pong,
+    /// `+OK`.
+    Ok,
+    /// `-ERR`, with its text.
+    Error(Box<str>),
+}
+
+/// A message of a subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    /// The subject.
+    pub subject: String,
+    /// The subscription ID.
+    pub sid: String,
+    /// The reply subject.
+    pub reply: Option<String>,
+    /// The encoded header block.
+    pub headers: Option<Bytes>,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+impl FromLine for ServerOp {
+    fn longest_line(start: &[u8], limits: &Limits) -> usize {
+        let info = start
+            .get(..4)
+            .is_some_and(|verb| verb.eq_ignore_ascii_case(b"INFO"));
+        match info {
+            true => limits.max_info_bytes,
+            false => limits.max_line_bytes,
+        }
+    }
+
+    fn from_line(line: &Line<'_>) -> Result<(Self, Option<Announced>), Violation> {
+        if line.is("MSG") {
+            let (subject, sid, reply, total) = match line.words()? {
+                [Some(subject), Some(sid), Some(total), None] => (subject, sid, None, total),
+                [Some(subject), Some(sid), reply, Some(total)] => (subject, sid, reply, total),
+                _ => return Err(Violation::Arguments),
+            };
+            return received(subject, sid, reply, Announced::payload(total)?);
+        }
+        if line.is("HMSG") {
+            let (subject, sid, reply, headers, total) = match line.words()? {
+                [Some(subject), Some(sid), Some(headers), Some(total), None] => {
+                    (subject, sid, None, headers, total)
+                }
+                [Some(subject), Some(sid), reply, Some(headers), Some(total)] => {
+                    (subject, sid, reply, headers, total)
+                }
+                _ => return Err(Violation::Arguments),
+            };
+            return received(
+                subject,
+                sid,
+                reply,
+                Announced::with_headers(headers, total)?,
+            );
+        }
+        let op = if line.is("PING") {
+            line.alone(Self::Ping)?
+        } else if line.is("PONG") {
+            line.alone(Self::Pong)?
+        } else if line.is("+OK") {
+            line.alone(Self::Ok)?
+        } else if line.is("-ERR") {
+            Self::Error(printable(&String::from_utf8_lossy(line.text())).into())
+        } else if line.is("INFO") {
+            Self::Info(line.json()?)
+        } else {
+            return Err(Violation::UnknownOperation);
+        };
+        Ok((op, None))
+    }
+
+    fn fill(&mut self, headers: Option<Bytes>, payload: Bytes) {
+        if let Self::Message(message) = self {
+            (message.headers, message.payload) = (headers, payload);
+        }
+    }
+}
+
+fn received(
+    subject: &str,
+    sid: &str,
+    reply: Option<&str>,
+    announced: Announced,
+) -> Result<(ServerOp, Option<Announced>), Violation> {
+    let message = Message {
+        subject: line::word(subject)?,
+        sid: line::word(sid)?,
+        reply: reply.map(line::word).transpose()?,
+        headers: None,
+        payload: Bytes::new(),
+    };
+    Ok((ServerOp::Message(message), Some(announced)))
+}
+
+impl Op for ServerOp {
+    fn decode(src: &mut BytesMut, limits: &Limits) -> Result<Decoded<Self>, Violation> {
+        take(src, limits)
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Info(json) => words(out, "INFO", &[json.as_bytes()]),
+            Self::Message(received) => {
+                let names = [
+                    Some(received.subject.as_str()),
+                    Some(received.sid.as_str()),
+                    received.reply.as_deref(),
+                ];
+                let headers = received.headers.as_ref();
+                let verb = if headers.is_some() { "HMSG" } else { "MSG" };
+                message(out, verb, &names, headers, &received.payload);
+            }
+            Self::Ping => words(out, "PING", &[]),
+            Self::Pong => words(out, "PONG", &[]),
+            Self::Ok => words(out, "+OK", &[]),
+            Self::Error(text) => {
+                words(out, "-ERR", &[format!("'{}'", printable(text)).as_bytes()]);
+            }
+        }
+    }
+}
+
+/// Removes the quotes and control characters from the text of an error.
+fn printable(text: &str) -> String {
+    let text: String = text.chars().filter(|c| !c.is_control()).collect();
+    text.trim_matches('\'').to_owned()
+}

@@ -1,0 +1,109 @@
+//! Broker connections.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, State as Shared};
+use axum::{Extension, Json};
+use serde::Serialize;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use crate::admin::access::Caller;
+use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::topology::state::{BrokerView, LastError, State};
+
+/// Status of a broker connection.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct BrokerInfo {
+    name: String,
+    protocol: String,
+    /// Protocol version of the current connection.
+    version: Option<String>,
+    /// `connecting`, `running`, `blocked` or `broken`.
+    state: String,
+    /// Why the broker is not connected.
+    reason: Option<String>,
+    /// Most recent connection error.
+    last_error: Option<LastError>,
+    /// Seconds since the last state change.
+    for_seconds: u64,
+    /// Number of connections established since startup.
+    connects: u64,
+    /// Messages sent to the broker and not yet acknowledged.
+    in_flight: u64,
+    rtt_seconds: Option<f64>,
+}
+
+impl BrokerInfo {
+    pub(crate) fn of(state: &State, broker: &BrokerView, now: Instant) -> Self {
+        Self {
+            name: broker.name.to_string(),
+            protocol: broker.protocol.to_owned(),
+            version: broker.version.clone(),
+            state: broker.state.to_owned(),
+            reason: broker.reason.as_deref().map(str::to_owned),
+            for_seconds: now.saturating_duration_since(broker.since).as_secs(),
+            connects: broker.connects,
+            last_error: state.pulse().broker_error(&broker.name),
+            in_flight: broker.in_flight,
+            rtt_seconds: broker.rtt.map(|rtt| rtt.as_secs_f64()),
+        }
+    }
+}
+
+fn all(state: &State) -> Vec<BrokerInfo> {
+    let now = Instant::now();
+    state
+        .brokers()
+        .iter()
+        .map(|broker| BrokerInfo::of(state, broker, now))
+        .collect()
+}
+
+/// Lists the brokers.
+#[utoipa::path(get, path = "/api/v1/brokers", tag = "brokers", params(Paging),
+    responses((status = 200, body = Page<BrokerInfo>)))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<State>>,
+    Asked(paging): Asked<Paging>,
+) -> Json<Page<BrokerInfo>> {
+    Json(paging.page(all(&state), |broker| broker.name.clone()))
+}
+
+/// Returns the status of a broker.
+#[utoipa::path(get, path = "/api/v1/brokers/{name}", tag = "brokers",
+    params(("name" = String, Path, description = "broker name")),
+    responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn one(
+    Shared(state): Shared<Arc<State>>,
+    Path(name): Path<String>,
+) -> Result<Json<BrokerInfo>, Problem> {
+    let found = all(&state).into_iter().find(|broker| broker.name == name);
+    found
+        .map(Json)
+        .ok_or_else(|| Problem::unknown("broker", &name))
+}
+
+/// Closes the broker connection and reconnects. Unacknowledged messages are resent.
+#[utoipa::path(post, path = "/api/v1/brokers/{name}:reconnect", tag = "brokers",
+    params(("name" = String, Path, description = "broker name")),
+    responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn act(
+    state: Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+    Path(word): Path<String>,
+) -> Result<Json<BrokerInfo>, Problem> {
+    let Some(name) = word.strip_suffix(":reconnect") else {
+        return Err(Problem::malformed("missing action: append `:reconnect`"));
+    };
+    if !state.0.reconnect(name) {
+        return Err(Problem::unknown("broker", name));
+    }
+    caller.note(
+        &state.0,
+        "broker-reconnect",
+        serde_json::json!({ "broker": name }),
+    );
+    one(state, Path(name.to_owned())).await
+}

@@ -1,0 +1,110 @@
+//! Listeners and their counters.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State as Shared};
+use serde::Serialize;
+use utoipa::ToSchema;
+use weida_bridge::metrics::{self, MetricsScope, label};
+
+use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::topology::state::{Bound, State};
+
+/// Bound address of a listener.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct BoundView {
+    pub(crate) name: String,
+    pub(crate) protocol: String,
+    address: String,
+}
+
+impl BoundView {
+    pub(crate) fn of(bound: &Bound) -> Self {
+        Self {
+            name: bound.name.to_string(),
+            protocol: bound.protocol.to_owned(),
+            address: bound.address.to_string(),
+        }
+    }
+}
+
+/// Status of a listener.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct ListenerView {
+    name: String,
+    protocol: String,
+    address: String,
+    /// Number of current sessions.
+    sessions: u64,
+    /// Connections accepted since startup.
+    accepted: u64,
+    /// Rejected operations, keyed by `op/cause`.
+    refused: BTreeMap<String, u64>,
+    /// Certificate expiry, in seconds since the Unix epoch.
+    certificate_ends: Option<u64>,
+}
+
+fn all(state: &State) -> Vec<ListenerView> {
+    state.refresh_metrics();
+    let view = |bound: Bound| {
+        let scope = state.metrics().with_label(label::LISTENER, &*bound.name);
+        let total = |metric| scope.value(metric, &[]).map(whole);
+        ListenerView {
+            name: bound.name.to_string(),
+            protocol: bound.protocol.to_owned(),
+            address: bound.address.to_string(),
+            sessions: total(&metrics::LISTENER_SESSIONS).unwrap_or(0),
+            accepted: total(&metrics::LISTENER_ACCEPTED).unwrap_or(0),
+            refused: refused(&scope),
+            certificate_ends: total(&metrics::TLS_CERTIFICATE_EXPIRY),
+        }
+    };
+    state.bound().into_iter().map(view).collect()
+}
+
+fn refused(listener: &MetricsScope) -> BTreeMap<String, u64> {
+    let series = listener.values(&metrics::LISTENER_REFUSED).into_iter();
+    let counted = series.filter_map(|(labels, count)| match &labels[..] {
+        [.., (_, op), (_, cause)] if count > 0.0 => Some((format!("{op}/{cause}"), whole(count))),
+        _ => None,
+    });
+    counted.collect()
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the values are counts and timestamps"
+)]
+const fn whole(value: f64) -> u64 {
+    value as u64
+}
+
+/// Lists the listeners.
+#[utoipa::path(get, path = "/api/v1/listeners", tag = "listeners", params(Paging),
+    responses((status = 200, body = Page<ListenerView>)))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<State>>,
+    Asked(paging): Asked<Paging>,
+) -> Json<Page<ListenerView>> {
+    Json(paging.page(all(&state), |listener| listener.name.clone()))
+}
+
+/// Returns the status of a listener.
+#[utoipa::path(get, path = "/api/v1/listeners/{name}", tag = "listeners",
+    params(("name" = String, Path, description = "listener name")),
+    responses((status = 200, body = ListenerView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn one(
+    Shared(state): Shared<Arc<State>>,
+    Path(name): Path<String>,
+) -> Result<Json<ListenerView>, Problem> {
+    let found = all(&state)
+        .into_iter()
+        .find(|listener| listener.name == name);
+    found
+        .map(Json)
+        .ok_or_else(|| Problem::unknown("listener", &name))
+}

@@ -1,0 +1,71 @@
+//! The connected weida peers, by identity.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State as Shared;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::admin::paging::{Asked, Page, Paging};
+use crate::topology::PeerConnection;
+use crate::topology::state::State;
+
+/// A weida peer, summed over its connections.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub(crate) struct PeerInfo {
+    /// Key fingerprint (`sha256:...`) or local principal. All unauthenticated peers share the entry
+    /// `anonymous`.
+    peer: String,
+    /// Outgoing connections.
+    dialled: u64,
+    /// Incoming connections.
+    accepted: u64,
+    /// Number of the peer's subscriptions.
+    subscriptions: u64,
+    bytes_sent: u64,
+    bytes_received: u64,
+    /// Packets sent to the peer that were lost.
+    lost_packets: u64,
+    /// Lowest round-trip time among the peer's connections. Absent for local transports.
+    rtt_seconds: Option<f64>,
+    /// Age of the peer's oldest connection.
+    for_seconds: u64,
+}
+
+impl PeerInfo {
+    fn add(&mut self, connection: &PeerConnection) {
+        match connection.is_dialled {
+            true => self.dialled += 1,
+            false => self.accepted += 1,
+        }
+        self.subscriptions += connection.subscriptions as u64;
+        self.for_seconds = self.for_seconds.max(connection.age.as_secs());
+        self.bytes_sent += connection.bytes_sent;
+        self.bytes_received += connection.bytes_received;
+        self.lost_packets += connection.lost_packets;
+        if let Some(rtt) = connection.rtt.map(|rtt| rtt.as_secs_f64()) {
+            self.rtt_seconds = Some(self.rtt_seconds.map_or(rtt, |least| least.min(rtt)));
+        }
+    }
+}
+
+/// Lists the connected weida peers.
+#[utoipa::path(get, path = "/api/v1/peers", tag = "peers", params(Paging),
+    responses((status = 200, body = Page<PeerInfo>)))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<State>>,
+    Asked(paging): Asked<Paging>,
+) -> Json<Page<PeerInfo>> {
+    let mut peers: BTreeMap<String, PeerInfo> = BTreeMap::new();
+    for connection in state.peers().connections() {
+        let name = connection.peer.as_deref().unwrap_or("anonymous").to_owned();
+        let info = peers.entry(name.clone()).or_insert_with(|| PeerInfo {
+            peer: name,
+            ..PeerInfo::default()
+        });
+        info.add(&connection);
+    }
+    Json(paging.page(peers.into_values().collect(), |info| info.peer.clone()))
+}

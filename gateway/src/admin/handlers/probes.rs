@@ -1,0 +1,89 @@
+//! The liveness and readiness probes, and the metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::{RawQuery, State as Shared};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::topology::state::State;
+
+/// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
+#[utoipa::path(get, path = "/livez", tag = "probes", responses(
+    (status = 200, description = "the main loop is responsive", body = String, content_type = "text/plain"),
+    (status = 503, description = "the main loop has been unresponsive for 5 s", body = String, content_type = "text/plain"),
+))]
+pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<State>>) -> Response {
+    if state.is_alive() {
+        (StatusCode::OK, "ok\n").into_response()
+    } else {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the main loop has been unresponsive for 5 s\n",
+        )
+            .into_response()
+    }
+}
+
+/// Result of the readiness checks.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Readiness {
+    /// Whether the gateway is ready for traffic.
+    ready: bool,
+    /// Why the gateway is not ready.
+    reasons: Vec<String>,
+    /// Each check with `ok` or the reason it failed. Only with `?verbose`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checks: Option<BTreeMap<String, String>>,
+}
+
+/// Readiness probe. Returns 200 if the gateway is ready for traffic, otherwise 503 with the
+/// reasons. Requires no token.
+#[utoipa::path(get, path = "/readyz", tag = "probes",
+    params(("verbose" = Option<String>, Query, description = "include the result of every check")),
+    responses(
+        (status = 200, description = "ready", body = Readiness),
+        (status = 503, description = "not ready", body = Readiness),
+    ))]
+pub(in crate::admin) async fn readyz(
+    Shared(state): Shared<Arc<State>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let verbose = query.is_some_and(|query| {
+        query
+            .split('&')
+            .any(|pair| pair == "verbose" || pair.starts_with("verbose="))
+    });
+    let checks = state.checks();
+    let reasons: Vec<_> = checks.iter().filter_map(|(_, problem)| *problem).collect();
+    let ready = reasons.is_empty();
+    let code = match ready {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let each = checks.iter().map(|(name, problem)| {
+        let said = problem.unwrap_or("ok");
+        ((*name).to_owned(), said.to_owned())
+    });
+    let body = Readiness {
+        ready,
+        reasons: reasons.into_iter().map(str::to_owned).collect(),
+        checks: verbose.then(|| each.collect()),
+    };
+    (code, axum::Json(body)).into_response()
+}
+
+/// Returns all metrics in the OpenMetrics text format.
+#[utoipa::path(get, path = "/metrics", tag = "probes", responses(
+    (status = 200, description = "all metrics", body = String, content_type = "application/openmetrics-text"),
+))]
+pub(in crate::admin) async fn metrics(Shared(state): Shared<Arc<State>>) -> Response {
+    const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    match state.render_metrics() {
+        Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
+        Err(std::fmt::Error) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

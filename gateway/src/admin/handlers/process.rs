@@ -1,0 +1,374 @@
+//! The process as a whole: status, configuration, reload, shutdown, log level and identity.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::State as Shared;
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+use weida_bridge::config::Diagnostic;
+use weida_bridge::metrics::RouteState;
+
+use super::brokers::BrokerInfo;
+use super::listeners::BoundView;
+use super::routes::RouteView;
+use crate::admin::access::Caller;
+use crate::admin::problem::Problem;
+use crate::config::settings::{Change, Setting};
+use crate::config::{DefaultKey, defaults, load_text, needs_restart};
+use crate::telemetry::logging;
+use crate::telemetry::process_metrics::resident_bytes;
+use crate::topology::state::{
+    Alarm, DiagnosticSchema, Order, OrderError, RaisedAlarm, Reloaded, State,
+};
+
+/// Longest wait for a reload or a check that was asked for.
+const RELOAD: Duration = Duration::from_secs(15);
+/// Documents that are checked at once: each has a thread, which may hang with a file system.
+static CHECKS: Semaphore = Semaphore::const_new(4);
+/// Longest life of a log filter, and its usual one.
+const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_mins(10));
+
+/// Status of the gateway.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Status {
+    /// Schema version of this response.
+    schema: u32,
+    /// `starting`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
+    /// `/readyz` for the reason) or `draining`.
+    state: String,
+    /// `gateway.name`.
+    name: String,
+    /// Gateway version.
+    version: String,
+    /// Fingerprint of the gateway's weida key.
+    fingerprint: String,
+    /// Generation of the active configuration, starting at 1.
+    generation: u64,
+    /// Hash of the active configuration.
+    config_hash: String,
+    uptime_seconds: u64,
+    /// Active alarms.
+    alarms: Vec<Alarm>,
+    /// The last 100 alarms, newest first.
+    recent_alarms: Vec<RaisedAlarm>,
+    /// Memory in use, if the operating system reports it.
+    memory_bytes: Option<u64>,
+    /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
+    memory_pressure: u8,
+    listeners: Vec<BoundView>,
+    brokers: Vec<BrokerInfo>,
+    routes: Vec<RouteView>,
+}
+
+impl Status {
+    pub(crate) fn of(state: &State) -> Self {
+        let now = Instant::now();
+        let routes = state.routes();
+        let is_degraded = routes
+            .iter()
+            .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
+        let word = if state.is_draining() {
+            "draining"
+        } else if state.is_ready() {
+            if is_degraded { "degraded" } else { "ready" }
+        } else if state.is_started() {
+            "unready"
+        } else {
+            "starting"
+        };
+        Self {
+            schema: 1,
+            state: word.to_owned(),
+            name: state.name().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            fingerprint: state.fingerprint().to_string(),
+            generation: state.reloads().generation(),
+            config_hash: state.reloads().loaded().settings.hash(),
+            uptime_seconds: state.uptime().as_secs(),
+            alarms: state.pulse().alarms(),
+            recent_alarms: state.pulse().recent_alarms(),
+            memory_bytes: resident_bytes(),
+            memory_pressure: state.pressure() as u8,
+            listeners: state.bound().iter().map(BoundView::of).collect(),
+            brokers: state
+                .brokers()
+                .iter()
+                .map(|broker| BrokerInfo::of(state, broker, now))
+                .collect(),
+            routes: RouteView::all(state, now),
+        }
+    }
+}
+
+/// Returns the status of the gateway, its listeners, brokers and routes.
+#[utoipa::path(get, path = "/api/v1/status", tag = "process", responses((status = 200, body = Status)))]
+pub(in crate::admin) async fn status(Shared(state): Shared<Arc<State>>) -> Json<Status> {
+    Json(Status::of(&state))
+}
+
+/// The active configuration.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ConfigView {
+    generation: u64,
+    hash: String,
+    /// Explicitly set values, without secrets.
+    settings: Vec<Setting>,
+    /// Defaults of the keys that are not set, except those derived from other keys.
+    defaults: Vec<DefaultKey>,
+}
+
+/// Returns the active configuration and the origin of each value.
+#[utoipa::path(get, path = "/api/v1/config", tag = "process", responses((status = 200, body = ConfigView)))]
+pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<ConfigView> {
+    let loaded = state.reloads().loaded();
+    Json(ConfigView {
+        generation: state.reloads().generation(),
+        hash: loaded.settings.hash(),
+        settings: loaded.settings.all().to_vec(),
+        defaults: defaults(&loaded),
+    })
+}
+
+/// Result of validating a configuration.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Checked {
+    /// Whether the configuration is valid.
+    good: bool,
+    #[schema(value_type = Vec<DiagnosticSchema>)]
+    findings: Vec<Diagnostic>,
+    /// Differences from the active configuration.
+    changes: Vec<Change>,
+    /// Changes that require a restart.
+    #[schema(value_type = Vec<DiagnosticSchema>)]
+    restart: Vec<Diagnostic>,
+}
+
+/// Validates the request body as if it replaced the configuration file, without applying it.
+#[utoipa::path(post, path = "/api/v1/config:check", tag = "process",
+    request_body(content = String, content_type = "application/toml", description = "the configuration, as TOML"),
+    responses((status = 200, body = Checked),
+        (status = 400, body = Problem, content_type = "application/problem+json"),
+        (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn check(
+    Shared(state): Shared<Arc<State>>,
+    document: Bytes,
+) -> Result<Json<Checked>, Problem> {
+    let text = String::from_utf8(document.to_vec());
+    let text = text.map_err(|_| Problem::malformed("the request body is not valid UTF-8"))?;
+    let loaded = state.reloads().loaded();
+    let input = loaded.input.clone();
+    let Ok(place) = CHECKS.try_acquire() else {
+        return Err(busy(
+            "too many configuration checks are in progress; try again later",
+        ));
+    };
+    let checked = tokio::task::spawn_blocking(move || {
+        // Until its thread has ended, also when nobody waits for it any more.
+        let _place = place;
+        load_text(&input, text)
+    });
+    let Ok(checked) = tokio::time::timeout(RELOAD, checked).await else {
+        return Err(busy(
+            "timed out reading a file or directory that the configuration refers to",
+        ));
+    };
+    let checked = checked.map_err(|error| {
+        Problem::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "internal",
+            "internal error",
+        )
+        .with(error.to_string())
+    })?;
+    Ok(Json(match checked {
+        Ok((config, report)) => {
+            // Whether a secret is another one is a guess answered.
+            let [old, new] =
+                [&loaded, &config.loaded].map(|loaded| loaded.settings.without_secrets());
+            let changes = old.changes(&new);
+            Checked {
+                good: true,
+                findings: report.entries().to_vec(),
+                restart: needs_restart(&changes).entries().to_vec(),
+                changes,
+            }
+        }
+        Err(report) => Checked {
+            good: false,
+            findings: report.entries().to_vec(),
+            changes: Vec::new(),
+            restart: Vec::new(),
+        },
+    }))
+}
+
+fn busy(why: impl Into<String>) -> Problem {
+    Problem::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "busy",
+        "temporarily unavailable",
+    )
+    .with(why.into())
+}
+
+fn not_taken(error: OrderError) -> Problem {
+    busy(error.to_string())
+}
+
+/// Reloads the configuration, like SIGHUP, and waits for the result.
+#[utoipa::path(post, path = "/api/v1/reload", tag = "process", responses(
+    (status = 200, body = Reloaded),
+    (status = 409, description = "the configuration was rejected; nothing changed", body = Problem, content_type = "application/problem+json"),
+    (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn reload(
+    Shared(state): Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Reloaded>, Problem> {
+    let (tells, told) = oneshot::channel();
+    state
+        .orders()
+        .give(Order::Reload(tells))
+        .map_err(not_taken)?;
+    caller.note(&state, "reload-asked", json!({}));
+    let answer = tokio::time::timeout(RELOAD, told).await;
+    let answer = answer.ok().and_then(Result::ok);
+    match answer {
+        Some(Reloaded::Rejected { findings, .. }) => {
+            let title = "configuration rejected; the previous one remains active";
+            Err(Problem::new(StatusCode::CONFLICT, "rejected", title).errors(findings))
+        }
+        Some(done) => Ok(Json(done)),
+        None => Err(Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "busy",
+            "temporarily unavailable",
+        )
+        .with("the reload is still in progress; see the log for the result")),
+    }
+}
+
+/// Drain options.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Drain {
+    /// Drain timeout, for example `8s`. Default: `gateway.drain_timeout`.
+    timeout: Option<String>,
+}
+
+/// Confirmation that a request was accepted.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Accepted {
+    accepted: bool,
+}
+
+/// Drains in-flight messages and shuts the gateway down.
+#[utoipa::path(post, path = "/api/v1/drain", tag = "process", request_body(content = Option<Drain>), responses(
+    (status = 202, body = Accepted),
+    (status = 400, body = Problem, content_type = "application/problem+json"),
+    (status = 503, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn drain(
+    Shared(state): Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+    body: Bytes,
+) -> Result<(StatusCode, Json<Accepted>), Problem> {
+    let drain: Drain = match body.is_empty() {
+        true => Drain::default(),
+        false => {
+            serde_json::from_slice(&body).map_err(|error| Problem::malformed(error.to_string()))?
+        }
+    };
+    let within = drain.timeout.as_deref().map(time).transpose()?;
+    state
+        .orders()
+        .give(Order::Drain { within })
+        .map_err(not_taken)?;
+    caller.note(&state, "drain", json!({ "timeout": drain.timeout }));
+    Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })))
+}
+
+/// A time with its unit, an hour at most.
+fn time(text: &str) -> Result<Duration, Problem> {
+    let parsed = humantime::parse_duration(text);
+    let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;
+    match parsed <= LOG_TTL.0 {
+        true => Ok(parsed),
+        false => Err(Problem::malformed(format!(
+            "{text:?} exceeds the maximum of one day"
+        ))),
+    }
+}
+
+/// A temporary log filter.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LogLevel {
+    /// A level or a per-target filter, for example `info,weida_bridge=debug`.
+    filter: String,
+    /// Time until the configured filter is restored. Default: `10m`. Maximum: one day.
+    ttl: Option<String>,
+}
+
+/// The active log filter.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct LogLevelSet {
+    filter: String,
+    ttl_seconds: u64,
+}
+
+/// Changes the log filter temporarily.
+#[utoipa::path(put, path = "/api/v1/loglevel", tag = "process", request_body = LogLevel, responses(
+    (status = 200, body = LogLevelSet),
+    (status = 400, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn log_level(
+    Shared(state): Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+    body: Result<Json<LogLevel>, axum::extract::rejection::JsonRejection>,
+) -> Result<Json<LogLevelSet>, Problem> {
+    let Json(LogLevel { filter, ttl }) =
+        body.map_err(|error| Problem::malformed(error.body_text()))?;
+    let ttl = ttl.as_deref().map(time).transpose()?.unwrap_or(LOG_TTL.1);
+    logging::override_for(&filter, ttl).map_err(|error| Problem::malformed(error.to_string()))?;
+    caller.note(
+        &state,
+        "loglevel",
+        json!({ "filter": filter, "ttl_seconds": ttl.as_secs() }),
+    );
+    Ok(Json(LogLevelSet {
+        filter,
+        ttl_seconds: ttl.as_secs(),
+    }))
+}
+
+/// The gateway's weida identity.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct IdentityView {
+    /// Fingerprint of the active key, followed by that of the next key if a rotation is pending.
+    fingerprints: Vec<String>,
+    /// Expiry of the active certificate.
+    expires: Option<String>,
+    /// The gateway switches to the next key at its first start after this time.
+    next_from: Option<String>,
+}
+
+/// Returns the gateway's weida identity.
+#[utoipa::path(get, path = "/api/v1/identity", tag = "process", responses((status = 200, body = IdentityView)))]
+pub(in crate::admin) async fn identity(Shared(state): Shared<Arc<State>>) -> Json<IdentityView> {
+    let (fingerprint, expiry) = (state.fingerprint(), state.identity_expiry());
+    // `identity rotate` writes the next key while the process runs.
+    let next = tokio::task::spawn_blocking(move || state.next_key()).await;
+    let (next_key, due) = next.ok().flatten().unzip();
+    let keys = std::iter::once(fingerprint).chain(next_key);
+    let time = |at| humantime::format_rfc3339_seconds(at).to_string();
+    Json(IdentityView {
+        fingerprints: keys.map(|key| key.to_string()).collect(),
+        expires: expiry.map(time),
+        next_from: due.map(time),
+    })
+}

@@ -1,0 +1,361 @@
+//! The definition, state and counters of routes, and the actions on them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::{Path, State as Shared};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use serde::Serialize;
+use tokio::time::Instant;
+use tracing::info;
+use utoipa::ToSchema;
+use weida_bridge::metrics::{BreakerState, LATENCY_BUCKETS, LatencyCounts};
+
+use super::letters::{Since, replay_route};
+use super::trial::{Trial, TrialResult};
+use crate::admin::access::Caller;
+use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::config::RouteConfig;
+use crate::topology::route::RouteHandle;
+use crate::topology::state::{LastError, State};
+
+/// Definition, status and counters of a route.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub(crate) struct RouteView {
+    /// Route name.
+    pub(crate) name: String,
+    /// The route's table in the configuration: `from`, `to` and every other key that is set.
+    definition: serde_json::Value,
+    /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
+    direction: String,
+    /// Messaging pattern of the route's weida end.
+    pattern: String,
+    /// Delivery guarantee.
+    delivery: String,
+    /// How far a message must get before it is acknowledged to the source.
+    ack_on: String,
+    /// `flowing`, `idle`, `blocked`, `retrying`, `failing`, `paused`, `broken` or `disabled`.
+    pub(crate) state: String,
+    /// Why the route is not delivering.
+    reason: Option<String>,
+    /// How long the route has been waiting for that reason, if known.
+    waiting_seconds: Option<f64>,
+    /// The error that delays messages, or that lost one in the last minute.
+    last_error: Option<LastError>,
+    /// The losses that the route's configuration permits.
+    loss: Vec<String>,
+    /// Messages received from the source.
+    received: u64,
+    /// Messages delivered to the destination.
+    delivered: u64,
+    /// Messages excluded by a `where` condition, as an echo or duplicate, or for lack of a
+    /// subscriber.
+    filtered: u64,
+    /// Messages that expired before delivery.
+    expired: u64,
+    /// Messages returned to a source that will redeliver them.
+    requeued: u64,
+    /// Messages dropped, by cause.
+    dropped: BTreeMap<String, u64>,
+    /// Messages dead-lettered.
+    dead_lettered: u64,
+    /// Dead letters currently stored.
+    dead_letters: usize,
+    /// Payload bytes held only in the spool on disk.
+    spooled_bytes: u64,
+    /// Messages sent to the destination and not yet acknowledged.
+    in_flight: u64,
+    /// Messages waiting to be sent.
+    queued: u64,
+    /// Received messages that no other counter accounts for. Normally 0.
+    difference: i64,
+    /// Deliveries with an unknown outcome.
+    indeterminate: u64,
+    /// Messages that may have been delivered twice.
+    duplicates_possible: u64,
+    /// Messages skipped because their ID was already seen.
+    duplicates_suppressed: u64,
+    /// Circuit breaker state: `closed`, `open` or `half_open`.
+    breaker: String,
+    /// Number of reconnects to the weida peer.
+    redials: u64,
+    /// Copies that were not sent to individual subscribers, for the most affected topics.
+    copies_dropped: Vec<TopicDrops>,
+    /// Age of the oldest message in the route.
+    oldest_age_seconds: f64,
+    /// Messages received in the last second.
+    received_per_second: f64,
+    /// Messages delivered in the last second.
+    delivered_per_second: f64,
+    /// Median latency. Absent if there were no messages.
+    latency_p50_seconds: Option<f64>,
+    /// 99th percentile latency.
+    latency_p99_seconds: Option<f64>,
+}
+
+/// Dropped copies for one topic.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct TopicDrops {
+    topic: String,
+    subscriber_budget: u64,
+    subscriber_queue: u64,
+    no_parked_connection: u64,
+    declined: u64,
+}
+
+impl RouteView {
+    /// Describes the running routes, followed by the disabled ones.
+    pub(crate) fn all(state: &State, now: Instant) -> Vec<Self> {
+        let (running, config) = (state.routes(), state.config());
+        let disabled = config.iter().flat_map(|config| &config.disabled_routes);
+        let running = running.iter().map(|route| Self::of(state, route, now));
+        running.chain(disabled.map(Self::disabled)).collect()
+    }
+
+    /// Describes a route from its configuration alone.
+    fn disabled(config: &RouteConfig) -> Self {
+        let route = &config.route;
+        Self {
+            name: route.id.as_str().to_owned(),
+            definition: config.definition(),
+            direction: config.direction().to_owned(),
+            pattern: config.pattern().to_string(),
+            delivery: route.delivery.to_string(),
+            ack_on: route.ack_on.to_string(),
+            state: "disabled".to_owned(),
+            loss: route.loss.iter().map(ToString::to_string).collect(),
+            breaker: BreakerState::Closed.as_str().to_owned(),
+            ..Self::default()
+        }
+    }
+
+    fn of(state: &State, route: &RouteHandle, now: Instant) -> Self {
+        let row = route.engine().counters();
+        let stats = route.stats();
+        let status = route.engine().status(now);
+        let dropped = row.dropped.iter().filter(|(_, count)| *count > 0);
+        let rate = state.pulse().rate(route.id());
+        let letters = route.letters();
+        let histogram = route.engine().latency();
+        let latency = |share| quantile(&histogram, share);
+        Self {
+            state: status.state.as_str().to_owned(),
+            last_error: state.pulse().route_error(
+                route.id(),
+                status.state,
+                status.reason.as_deref(),
+            ),
+            reason: status.reason.map(Into::into),
+            waiting_seconds: status
+                .since
+                .map(|since| now.saturating_duration_since(since).as_secs_f64()),
+            received: row.received,
+            delivered: row.delivered,
+            filtered: row.filtered,
+            expired: row.expired,
+            requeued: row.requeued,
+            dropped: dropped
+                .map(|(cause, count)| (cause.as_str().to_owned(), count))
+                .collect(),
+            dead_lettered: row.dead_lettered.total(),
+            dead_letters: letters.map_or(0, |letters| letters.held().0),
+            spooled_bytes: row.spooled_bytes,
+            in_flight: row.in_flight,
+            queued: row.queued,
+            difference: row.difference(),
+            indeterminate: row.indeterminate,
+            duplicates_possible: row.duplicates_possible,
+            duplicates_suppressed: row.duplicates_suppressed,
+            breaker: route.engine().breaker_state().as_str().to_owned(),
+            redials: stats.redials(),
+            copies_dropped: copies_dropped(route),
+            oldest_age_seconds: route.oldest_age(now).as_secs_f64(),
+            received_per_second: rate.received,
+            delivered_per_second: rate.delivered,
+            latency_p50_seconds: latency(0.5),
+            latency_p99_seconds: latency(0.99),
+            ..Self::disabled(route.config())
+        }
+    }
+}
+
+/// Returns the upper bound of the bucket that contains a quantile.
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a share of a count is no exact number"
+)]
+fn quantile(histogram: &LatencyCounts, share: f64) -> Option<f64> {
+    let counts: Vec<u64> = histogram.counts().into_iter().collect();
+    let all: u64 = counts.iter().sum();
+    let mut below = 0;
+    let bounds = LATENCY_BUCKETS.into_iter().chain([f64::MAX]);
+    let mut found = bounds.zip(counts).filter(|(_, count)| {
+        below += count;
+        below as f64 >= all as f64 * share
+    });
+    let (bound, _) = found.next().filter(|_| all > 0)?;
+    // Beyond the last bound nothing better is known.
+    Some(bound.min(LATENCY_BUCKETS[LATENCY_BUCKETS.len() - 1]))
+}
+
+/// The most topics in `copies_dropped`.
+const MAX_TOPICS: usize = 100;
+
+/// Returns the topics with the most dropped copies. Topics are unbounded, so they are not a metric.
+fn copies_dropped(route: &RouteHandle) -> Vec<TopicDrops> {
+    let mut topics = route.topic_drops();
+    topics.sort_by_key(|drops| std::cmp::Reverse(drops.total()));
+    topics.truncate(MAX_TOPICS);
+    let each = topics.into_iter().map(|drops| TopicDrops {
+        topic: drops.topic,
+        subscriber_budget: drops.subscriber_budget,
+        subscriber_queue: drops.subscriber_queue,
+        no_parked_connection: drops.no_parked_connection,
+        declined: drops.declined,
+    });
+    each.collect()
+}
+
+/// Lists the routes with their definitions and counters, including disabled routes.
+#[utoipa::path(get, path = "/api/v1/routes", tag = "routes", params(Paging),
+    responses((status = 200, body = Page<RouteView>)))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<State>>,
+    Asked(paging): Asked<Paging>,
+) -> Json<Page<RouteView>> {
+    let all = RouteView::all(&state, Instant::now());
+    Json(paging.page(all, |route| route.name.clone()))
+}
+
+/// Returns the definition, status and counters of a route.
+#[utoipa::path(get, path = "/api/v1/routes/{name}", tag = "routes",
+    params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn one(
+    Shared(state): Shared<Arc<State>>,
+    Path(name): Path<String>,
+) -> Result<Json<RouteView>, Problem> {
+    if let Some(disabled) = find_disabled(&state, &name) {
+        return Ok(Json(RouteView::disabled(&disabled)));
+    }
+    let route = find(&state, &name)?;
+    Ok(Json(RouteView::of(&state, &route, Instant::now())))
+}
+
+fn find_disabled(state: &State, name: &str) -> Option<RouteConfig> {
+    let config = state.config()?;
+    let mut routes = config.disabled_routes.iter();
+    routes
+        .find(|config| config.route.id.as_str() == name)
+        .cloned()
+}
+
+/// Finds a running route.
+pub(crate) fn find(state: &State, name: &str) -> Result<Arc<RouteHandle>, Problem> {
+    let routes = state.routes();
+    let found = routes.iter().find(|route| route.id().as_str() == name);
+    found
+        .cloned()
+        .ok_or_else(|| match find_disabled(state, name) {
+            None => Problem::unknown("route", name),
+            Some(_) => Problem::new(StatusCode::NOT_FOUND, "disabled", "route is disabled").with(
+                format!("remove `enabled = false` from the route {name:?}, and reload"),
+            ),
+        })
+}
+
+/// `POST /api/v1/routes/{name}:{action}`: the path has both in one word.
+pub(in crate::admin) async fn act(
+    Shared(state): Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+    Path(word): Path<String>,
+    Asked(since): Asked<Since>,
+    body: Result<Json<Trial>, axum::extract::rejection::JsonRejection>,
+) -> Response {
+    let Some((name, action)) = word.rsplit_once(':') else {
+        return Problem::malformed(
+            "missing action: append `:pause`, `:resume`, `:test` or `:replay`",
+        )
+        .into_response();
+    };
+    let route = match find(&state, name) {
+        Ok(route) => route,
+        Err(unknown) => return unknown.into_response(),
+    };
+    match action {
+        "pause" => pause(&state, &caller, &route).into_response(),
+        "resume" => resume(&state, &caller, &route).into_response(),
+        "replay" => replay_route(&state, &caller, &route, &since)
+            .await
+            .into_response(),
+        "test" => match body {
+            Ok(Json(trial)) => test(&route, trial).into_response(),
+            Err(error) => Problem::malformed(error.body_text()).into_response(),
+        },
+        other => Problem::unknown("route action", other).into_response(),
+    }
+}
+
+/// Stops reading from the route's source. Buffered messages are still delivered. The pause survives
+/// a reload, but not a restart.
+#[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
+    params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) fn pause(
+    state: &State,
+    caller: &Caller,
+    route: &RouteHandle,
+) -> Json<RouteView> {
+    set_paused(state, caller, route, true)
+}
+
+/// Resumes a paused route.
+#[utoipa::path(post, path = "/api/v1/routes/{name}:resume", tag = "routes",
+    params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) fn resume(
+    state: &State,
+    caller: &Caller,
+    route: &RouteHandle,
+) -> Json<RouteView> {
+    set_paused(state, caller, route, false)
+}
+
+fn set_paused(
+    state: &State,
+    caller: &Caller,
+    route: &RouteHandle,
+    paused: bool,
+) -> Json<RouteView> {
+    let changed = route.engine().set_paused(paused);
+    let what = if paused {
+        "route-pause"
+    } else {
+        "route-resume"
+    };
+    if changed {
+        info!(code = "ADM003", route = %route.id(), paused, by = %caller, "operator paused or resumed a route");
+    }
+    caller.note(
+        state,
+        what,
+        serde_json::json!({ "route": route.id().as_str(), "changed": changed }),
+    );
+    Json(RouteView::of(state, route, Instant::now()))
+}
+
+/// Shows how the route would handle a message, without sending it.
+#[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes", request_body = Trial,
+    params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = TrialResult),
+        (status = 400, body = Problem, content_type = "application/problem+json"),
+        (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) fn test(
+    route: &RouteHandle,
+    trial: Trial,
+) -> Result<Json<TrialResult>, Problem> {
+    trial.run(route).map(Json)
+}

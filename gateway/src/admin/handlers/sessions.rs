@@ -1,0 +1,108 @@
+//! Client sessions.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, RawQuery, State as Shared};
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tracing::info;
+use utoipa::ToSchema;
+
+use crate::admin::access::Caller;
+use crate::admin::paging::{Asked, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::topology::state::{SessionInfo, State};
+
+/// Session filters.
+#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Which {
+    /// Returns only sessions of this principal.
+    principal: Option<String>,
+    /// Returns only sessions on this listener.
+    listener: Option<String>,
+    /// Returns only sessions with this client ID.
+    unproved_id: Option<String>,
+}
+
+/// Lists client sessions, including those of disconnected clients.
+#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(Paging, Which),
+    responses((status = 200, body = Page<SessionInfo>)))]
+pub(in crate::admin) async fn list(
+    Shared(state): Shared<Arc<State>>,
+    Asked(paging): Asked<Paging>,
+    Asked(which): Asked<Which>,
+) -> Json<Page<SessionInfo>> {
+    let mut all = state.sessions();
+    let matches = |wanted: &Option<String>, value: Option<&String>| {
+        wanted.is_none() || wanted.as_ref() == value
+    };
+    all.retain(|session| {
+        matches(&which.principal, Some(&session.principal))
+            && matches(&which.unproved_id, Some(&session.unproved_id))
+            && matches(&which.listener, session.listener.as_ref())
+    });
+    Json(paging.page(all, |session| session.number))
+}
+
+/// Returns a session.
+#[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions",
+    params(("id" = u64, Path, description = "the session's `number`")),
+    responses((status = 200, body = SessionInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn one(
+    Shared(state): Shared<Arc<State>>,
+    Path(id): Path<String>,
+) -> Result<Json<SessionInfo>, Problem> {
+    find(&state, &id).map(Json)
+}
+
+/// Finds a session by its number. Client IDs are not unique across principals.
+fn find(state: &State, id: &str) -> Result<SessionInfo, Problem> {
+    let number = id.parse().ok();
+    let found = state
+        .sessions()
+        .into_iter()
+        .find(|session| Some(session.number) == number);
+    found.ok_or_else(|| Problem::unknown("session", id))
+}
+
+/// Number of sessions that were disconnected or purged.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct EndedSessions {
+    ended: usize,
+}
+
+/// Disconnects a client. With `?purge`, also deletes its session and the messages queued for it.
+/// Messages that it shares with other clients go to those.
+#[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
+    params(("id" = u64, Path, description = "the session's `number`"),
+        ("purge" = Option<String>, Query, description = "also delete the session")),
+    responses((status = 200, body = EndedSessions), (status = 404, body = Problem, content_type = "application/problem+json")))]
+pub(in crate::admin) async fn end(
+    Shared(state): Shared<Arc<State>>,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<EndedSessions>, Problem> {
+    let purge = query.is_some_and(|query| query.split('&').any(|pair| pair == "purge"));
+    let SessionInfo {
+        number,
+        unproved_id,
+        principal,
+        ..
+    } = find(&state, &id)?;
+    let ended = usize::from(state.end_session(number, purge));
+    info!(
+        code = "ADM002",
+        session = number,
+        claimed_id = ?unproved_id,
+        purge,
+        ended,
+        by = %caller,
+        "operator ended a session"
+    );
+    let more = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
+    caller.note(&state, "session-end", more);
+    Ok(Json(EndedSessions { ended }))
+}

@@ -1,0 +1,137 @@
+//! The graph of sources, destinations and routes, which the dashboard draws.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State as Shared;
+use serde::Serialize;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+use weida_bridge::adapter::AnyEnd;
+
+use crate::topology::state::State;
+
+/// A source or destination of routes.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct Node {
+    /// `listen:NAME`, `broker:NAME`, `weida:ADDRESS`.
+    id: String,
+    /// `listener`, `broker`, `weida`, or `route` for the dead letters of a route.
+    kind: String,
+    label: String,
+    /// One of the `protocols`.
+    protocol: String,
+    /// Connection state. Only for brokers.
+    state: Option<String>,
+}
+
+/// A route between two nodes.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct Edge {
+    from: String,
+    to: String,
+    route: String,
+    /// Messages delivered in the last second.
+    rate: f64,
+    /// Messages dropped in the last second.
+    drop_rate: f64,
+    /// Messages dropped in the last minute.
+    lost_lately: u64,
+    /// Tenant that owns the route.
+    tenant: Option<String>,
+    state: String,
+}
+
+/// A protocol of this build.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub(crate) struct Protocol {
+    /// Value of the `protocol` key.
+    id: String,
+    /// Name for display.
+    title: String,
+}
+
+/// The graph of sources, destinations and routes.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct Topology {
+    nodes: Vec<Node>,
+    edges: Vec<Edge>,
+    protocols: Vec<Protocol>,
+}
+
+/// Returns the graph of sources, destinations and routes.
+#[utoipa::path(get, path = "/api/v1/topology", tag = "process", responses((status = 200, body = Topology)))]
+pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Json<Topology> {
+    let now = Instant::now();
+    let mut nodes: BTreeMap<String, Node> = BTreeMap::new();
+    let mut node = |kind: &str, label: &str, protocol: &str, state: Option<&str>| {
+        let prefix = if kind == "listener" { "listen" } else { kind };
+        let id = format!("{prefix}:{label}");
+        nodes.entry(id.clone()).or_insert_with(|| Node {
+            id: id.clone(),
+            kind: kind.to_owned(),
+            label: label.to_owned(),
+            protocol: protocol.to_owned(),
+            state: state.map(str::to_owned),
+        });
+        id
+    };
+    for bound in state
+        .bound()
+        .iter()
+        .filter(|bound| bound.protocol != "weida")
+    {
+        node("listener", &bound.name, bound.protocol, None);
+    }
+    for broker in state.brokers() {
+        node("broker", &broker.name, broker.protocol, Some(broker.state));
+    }
+    let mut edges = Vec::new();
+    for route in state.routes().iter() {
+        let config = route.config();
+        let mut node_at = |end: &AnyEnd, address: Option<&str>| {
+            let adapter = &end.adapter;
+            let (kind, label) = match adapter.end_key {
+                Some(key) => (key, address.unwrap_or_default()),
+                None => (adapter.role.as_str(), &*end.instance),
+            };
+            node(kind, label, adapter.protocol, None)
+        };
+        let to = node_at(&config.to, config.sink.address.as_deref());
+        let from = match (&config.from, &config.dead_letters_of) {
+            (Some(from), _) => node_at(from, config.source.address.as_deref()),
+            (None, of) => node(
+                "route",
+                of.as_ref().unwrap_or(route.id()).as_str(),
+                "weida",
+                None,
+            ),
+        };
+        let rate = state.pulse().rate(route.id());
+        edges.push(Edge {
+            from,
+            to,
+            route: route.id().as_str().to_owned(),
+            rate: rate.delivered,
+            drop_rate: rate.dropped,
+            lost_lately: state.pulse().lost_lately(route.id()),
+            tenant: config.route.tenant.as_deref().map(str::to_owned),
+            state: route.state(now).0.as_str().to_owned(),
+        });
+    }
+    let mut protocols = Vec::<Protocol>::new();
+    for adapter in &state.reloads().loaded().input.adapters {
+        if protocols.iter().all(|known| known.id != adapter.protocol) {
+            protocols.push(Protocol {
+                id: adapter.protocol.to_owned(),
+                title: adapter.title.to_owned(),
+            });
+        }
+    }
+    Json(Topology {
+        nodes: nodes.into_values().collect(),
+        edges,
+        protocols,
+    })
+}

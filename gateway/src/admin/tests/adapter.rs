@@ -1,0 +1,125 @@
+//! A protocol without any I/O, whose components do what a test tells them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weida_bridge::adapter::{
+    Adapter, AnyAdapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec,
+    EndContext, GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
+use weida_bridge::{Space, WEIDA};
+
+pub(super) const SLASHES: Space = Space::new('/').one("+").rest("#");
+
+pub(super) fn adapters() -> Vec<AnyAdapter> {
+    vec![
+        AnyAdapter::new::<Fake<ListenerConfig>>(),
+        AnyAdapter::new::<Fake<BrokerConfig>>(),
+    ]
+}
+
+/// What the components of one process report, and what they were asked to do.
+#[derive(Debug, Default)]
+pub(super) struct Script {
+    pub(super) store_fails: AtomicBool,
+    /// The arguments of each call to `end_session`.
+    pub(super) ended: Mutex<Vec<(u64, bool)>>,
+}
+
+struct Fake<R>(R);
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+struct Source {
+    topics: Vec<String>,
+    prefixes: Vec<String>,
+}
+
+struct Handle {
+    /// The listener's name, if this is a listener.
+    listener: Option<Arc<str>>,
+    script: Arc<Script>,
+}
+
+impl<R: Role> Adapter for Fake<R> {
+    const PROTOCOL: &'static str = "fake";
+    const TITLE: &'static str = "Fake";
+    const SCHEMES: &'static [&'static str] = &["fake"];
+
+    type Role = R;
+    type Options = Empty;
+    type Source = Source;
+    type Sink = Empty;
+    type Component = Handle;
+
+    fn check_instance(
+        _: &mut Instance<Self>,
+        _: &GatewaySettings,
+        _: &mut Diagnostics,
+    ) -> InstanceCaps {
+        InstanceCaps {
+            principals: vec![PrincipalKind::Anonymous],
+            ..InstanceCaps::default()
+        }
+    }
+
+    fn source_caps(
+        source: &mut Source,
+        _: &EndContext<'_, Self>,
+        _: &mut Diagnostics,
+    ) -> SourceCaps {
+        SourceCaps {
+            filters: source.topics.clone(),
+            prefixes: source.prefixes.clone(),
+            ..SourceCaps::new(&SLASHES)
+        }
+    }
+
+    fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
+        SinkCaps::new(&WEIDA)
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(Handle, Task), ComponentError> {
+        let is_listener = R::KIND == ListenerConfig::KIND;
+        let handle = Handle {
+            listener: is_listener.then(|| Arc::clone(&spec.instance().name)),
+            script: cx.shared(),
+        };
+        Ok((handle, Task::new(|_| std::future::pending())))
+    }
+}
+
+impl<R: Role> Component<Fake<R>> for Handle {
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        let bound = |name| (name, Bind::Ip(([127, 0, 0, 1], 1883).into()));
+        self.listener.iter().cloned().map(bound).collect()
+    }
+
+    fn sessions(&self) -> Vec<ClientSession> {
+        let session = |listener: &Arc<str>| ClientSession {
+            number: 7,
+            listener: Some(listener.to_string()),
+            client_id: "a/b".into(),
+            principal: "anonymous".into(),
+            connected: true,
+            ..ClientSession::default()
+        };
+        self.listener.iter().map(session).collect()
+    }
+
+    fn end_session(&self, number: u64, purge: bool) -> bool {
+        self.script.ended.lock().unwrap().push((number, purge));
+        true
+    }
+
+    fn is_persisting(&self) -> bool {
+        !self.script.store_fails.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,419 @@
+//! `bridge`: runs one route that the arguments describe, without a configuration file.
+
+mod diagnostics;
+mod progress;
+
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use sha2::{Digest as _, Sha256};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::setup::{EndSetup, Field, Selection};
+
+use self::progress::Progress;
+use super::check::guarantee;
+use super::plan::{
+    ALLOW_PLAINTEXT, Broker, BrokerUrl, Password, Plan, entry, is_incomplete, url_forms,
+    without_login,
+};
+use super::run::{finish, runtime, to_end};
+use super::{Common, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, input, terminal};
+use crate::config::{Config, DEFAULT_FILE, Input, admin_place, load_text};
+use crate::process::{self, Started};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[arg(long, value_name = "URL", help = format!("Broker to read from: {}", url_forms()))]
+    from: String,
+    /// Topic filter to read, in the syntax of the source. Can be repeated.
+    #[arg(long, value_name = "FILTER")]
+    topic: Vec<String>,
+    /// Queue or address to read.
+    #[arg(long, value_name = "NAME")]
+    from_queue: Option<String>,
+    /// Exchange to subscribe to, with --topic as the binding key. The bridge creates a durable
+    /// queue for this, which keeps filling while the bridge is stopped.
+    #[arg(long, value_name = "NAME")]
+    from_exchange: Option<String>,
+    /// Stream to read.
+    #[arg(long, value_name = "NAME")]
+    from_stream: Option<String>,
+    /// User name at the source. The password comes from the variable `WEIDA_FROM_PASSWORD`.
+    #[arg(long, value_name = "NAME")]
+    from_user: Option<String>,
+    /// Broker to write to, in the same form as --from.
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// Topic to publish to. `{topic}` stands for the message's own topic, which is the default.
+    #[arg(long, value_name = "TEMPLATE")]
+    to_topic: Option<String>,
+    /// Queue or address to write to. A missing queue is created.
+    #[arg(long, value_name = "NAME")]
+    to_queue: Option<String>,
+    /// Exchange to publish to.
+    #[arg(long, value_name = "NAME")]
+    to_exchange: Option<String>,
+    /// Stream that must store and acknowledge each message.
+    #[arg(long, value_name = "NAME")]
+    to_stream: Option<String>,
+    /// User name at the destination. The password comes from the variable `WEIDA_TO_PASSWORD`.
+    #[arg(long, value_name = "NAME")]
+    to_user: Option<String>,
+    /// PEM file with the certificate authorities to trust for TLS. Default: the system's.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Send passwords to other hosts without TLS.
+    #[arg(long)]
+    allow_plaintext_password: bool,
+    /// Directory for the bridge's state. Default: one for these arguments, in
+    /// `~/.local/state/weida-gateway`.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Listen address for the dashboard and metrics. Default: a free port on 127.0.0.1.
+    #[arg(long, value_name = "ADDR")]
+    admin: Option<SocketAddr>,
+    /// Print the equivalent configuration file and exit.
+    #[arg(long)]
+    print: bool,
+}
+
+/// The source or the destination, with the names of its flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    From,
+    To,
+}
+
+impl Side {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::From => "from",
+            Self::To => "to",
+        }
+    }
+
+    const fn password_variable(self) -> &'static str {
+        match self {
+            Self::From => "WEIDA_FROM_PASSWORD",
+            Self::To => "WEIDA_TO_PASSWORD",
+        }
+    }
+
+    fn flag(self, field: Field) -> String {
+        let name = match field {
+            Field::Topic if self == Self::From => return "--topic".to_owned(),
+            Field::Topic => "topic",
+            Field::Queue => "queue",
+            Field::Exchange => "exchange",
+            Field::Stream => "stream",
+        };
+        format!("--{}-{name}", self.as_str())
+    }
+
+    const fn setup(self, broker: &Broker) -> &'static EndSetup {
+        match self {
+            Self::From => &broker.setup().source,
+            Self::To => &broker.setup().sink,
+        }
+    }
+}
+
+pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+    try_run(common, arguments).unwrap_or_else(|code| code)
+}
+
+fn try_run(common: &Common, arguments: &Arguments) -> Result<u8, u8> {
+    if common.named_file().is_some() {
+        return Err(terminal::usage(
+            "bridge reads no configuration file: remove --config, or use `weida-gateway run`",
+        ));
+    }
+    let mut input = input(PathBuf::new());
+    // These overrides are meant for a gateway that has a file.
+    input
+        .environment
+        .retain(|(name, _)| !name.starts_with("WEIDA_GATEWAY__"));
+    let mut plan = arguments.plan(&mut input)?;
+    let name = arguments.instance_name(&plan);
+    let folder = match &arguments.data_dir {
+        Some(folder) => absolute(folder),
+        None => state_folder().join(&name),
+    };
+    input.file = folder.join(DEFAULT_FILE);
+    if arguments.print {
+        plan.gateway.extend(
+            arguments
+                .data_dir
+                .iter()
+                .map(|_| entry("data_dir", folder.display())),
+        );
+        plan.admin
+            .extend(arguments.admin.map(|address| entry("bind", address)));
+        load(&plan, &input)?;
+        return Ok(print(&plan));
+    }
+    let admin = arguments
+        .admin
+        .unwrap_or_else(|| ([127, 0, 0, 1], 0).into());
+    plan.gateway = vec![entry("name", &name), entry("data_dir", ".")];
+    plan.admin = vec![entry("bind", admin)];
+    let config = load(&plan, &input)?;
+    save(&plan, &input, &folder)?;
+    let mut telemetry = config.telemetry.clone();
+    "warn".clone_into(&mut telemetry.level);
+    common.start_logging(&telemetry)?;
+    Ok(to_end(runtime(&config)?, serve(config, &plan, &input.file)))
+}
+
+impl Arguments {
+    /// Builds the route. A password from a URL is added to the environment of `input`.
+    fn plan(&self, input: &mut Input) -> Result<Plan, u8> {
+        let mut plan = Plan::default();
+        let source = self.broker(Side::From, &plan, input)?;
+        plan.brokers.push(source.clone());
+        let mut sink = self.broker(Side::To, &plan, input)?;
+        // With one table for both ends, the gateway recognizes its own messages.
+        match source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
+            true => sink = source.clone(),
+            false => plan.brokers.push(sink.clone()),
+        }
+        if self.ca_file.is_some() && !source.url.scheme.tls && !sink.url.scheme.tls {
+            return Err(terminal::usage(
+                "--ca-file needs a TLS scheme in --from or --to",
+            ));
+        }
+        let from = source.source(self.selection(Side::From, &source)?);
+        plan.add_route(from, sink.sink(self.selection(Side::To, &sink)?));
+        Ok(plan)
+    }
+
+    fn broker(&self, side: Side, plan: &Plan, input: &mut Input) -> Result<Broker, u8> {
+        let (text, user) = match side {
+            Side::From => (&self.from, &self.from_user),
+            Side::To => (&self.to, &self.to_user),
+        };
+        let (flag, variable) = (side.as_str(), side.password_variable());
+        let (url, login) = BrokerUrl::parse(text).map_err(|error| {
+            terminal::usage(format!("--{flag} {}: {error}", without_login(text)))
+        })?;
+        if user.is_some() && login.user.is_some() {
+            return Err(terminal::usage(format!(
+                "both --{flag} and --{flag}-user name a user: remove one of them"
+            )));
+        }
+        if let Some(password) = login.password {
+            input.environment.retain(|(name, _)| name != variable);
+            input
+                .environment
+                .push((variable.to_owned(), password.as_str().to_owned()));
+        }
+        let mut broker = plan.new_broker(url, login.user.or_else(|| user.clone()));
+        let has_password = input.environment.iter().any(|(name, _)| name == variable);
+        match (&broker.user, has_password) {
+            (Some(_), true) => broker.password = Some(Password::Variable(variable.to_owned())),
+            (Some(user), false) => terminal::note(format!(
+                "warning: {variable} is not set, so user {user:?} has no password"
+            )),
+            (None, true) => terminal::note(format!(
+                "warning: {variable} is not used, because --{flag}-user is missing"
+            )),
+            (None, false) => {}
+        }
+        let is_secure = broker.url.scheme.tls;
+        if self.allow_plaintext_password && broker.password.is_some() && !is_secure {
+            broker.extra.push(ALLOW_PLAINTEXT.to_owned());
+        }
+        if let Some(file) = self.ca_file.as_deref().filter(|_| is_secure) {
+            let ca_file = entry("ca_file", absolute(file).display());
+            broker.extra.push(format!("tls = {{ {ca_file} }}"));
+        }
+        Ok(broker)
+    }
+
+    fn selection(&self, side: Side, broker: &Broker) -> Result<Selection, u8> {
+        let (topics, queue, exchange, stream) = match side {
+            Side::From => (
+                &self.topic[..],
+                &self.from_queue,
+                &self.from_exchange,
+                &self.from_stream,
+            ),
+            Side::To => (
+                self.to_topic.as_slice(),
+                &self.to_queue,
+                &self.to_exchange,
+                &self.to_stream,
+            ),
+        };
+        let given = [
+            (Field::Topic, topics),
+            (Field::Queue, queue.as_slice()),
+            (Field::Exchange, exchange.as_slice()),
+            (Field::Stream, stream.as_slice()),
+        ];
+        let values = given
+            .into_iter()
+            .flat_map(|(field, values)| values.iter().map(move |value| (field, value.clone())));
+        let selection = Selection(values.collect());
+        let (setup, product) = (side.setup(broker), broker.setup().product);
+        let accepted: Vec<Field> = setup.keys.iter().map(|(field, _)| *field).collect();
+        let flags = |fields: &[Field]| {
+            let flags = fields.iter().map(|field| side.flag(*field));
+            flags.collect::<Vec<_>>().join(" or ")
+        };
+        if let Some((field, _)) = selection
+            .0
+            .iter()
+            .find(|(field, _)| !accepted.contains(field))
+        {
+            return Err(terminal::usage(format!(
+                "{} does not apply to the {product} at {}: use {}",
+                side.flag(*field),
+                broker.url,
+                flags(&accepted)
+            )));
+        }
+        if is_incomplete(setup, &selection) {
+            let (url, needed) = (&broker.url, flags(setup.needs));
+            return Err(terminal::usage(format!(
+                "the {product} at {url} needs {needed}"
+            )));
+        }
+        Ok(selection)
+    }
+
+    /// Returns a name that depends only on where the bridge reads and writes.
+    ///
+    /// The name selects the data directory, whose key determines the client IDs. The same
+    /// arguments therefore resume the same broker sessions, and other arguments do not disturb them.
+    fn instance_name(&self, plan: &Plan) -> String {
+        let mut hash = Sha256::new();
+        for broker in &plan.brokers {
+            hash.update(format!(
+                "{}\n{}\n",
+                broker.url,
+                broker.user.as_deref().unwrap_or_default()
+            ));
+        }
+        for route in &plan.routes {
+            hash.update([route.from.entries.concat(), route.to.entries.concat()].join("\n"));
+        }
+        if let Some(folder) = &self.data_dir {
+            hash.update(absolute(folder).as_os_str().as_encoded_bytes());
+        }
+        let digest: [u8; 32] = hash.finalize().into();
+        let [a, b, c, d, e, f, ..] = digest;
+        format!(
+            "bridge-{:012x}",
+            u64::from_be_bytes([0, 0, a, b, c, d, e, f])
+        )
+    }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+/// Returns the directory that holds the data directories of all bridges of this user.
+fn state_folder() -> PathBuf {
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    if std::env::var_os(IMAGE_VARIABLE).is_some() {
+        return IMAGE_DATA_DIR.into();
+    }
+    let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    state.map_or_else(
+        || absolute(Path::new("weida-gateway-data")),
+        |state| state.join("weida-gateway"),
+    )
+}
+
+fn load(plan: &Plan, input: &Input) -> Result<Config, u8> {
+    let (config, found) = match load_text(input, plan.to_string()) {
+        Ok((config, warnings)) => (Some(config), warnings),
+        Err(errors) => (None, errors),
+    };
+    diagnostics::print(&found, plan);
+    config.ok_or(INVALID)
+}
+
+fn print(plan: &Plan) -> u8 {
+    for broker in &plan.brokers {
+        if let Some(Password::Variable(name)) = &broker.password {
+            terminal::note(format!(
+                "the file reads the password for {} from {name}",
+                broker.url
+            ));
+        }
+    }
+    terminal::out_bytes(plan.to_string().as_bytes())
+}
+
+/// Writes the file into the data directory, so that `status` and `routes` can find the bridge.
+fn save(plan: &Plan, input: &Input, folder: &Path) -> Result<(), u8> {
+    const HEADER: &str =
+        "# Generated by `weida-gateway bridge`, which replaces it at each start.\n";
+    let socket = admin_place(input).socket.filter(|_| input.file.exists());
+    if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
+        return Err(terminal::fail_with(format!(
+            "another bridge or gateway is using {}: stop it, or choose another directory with --data-dir",
+            folder.display()
+        )));
+    }
+    if std::fs::read(&input.file).is_ok_and(|text| !text.starts_with(HEADER.as_bytes())) {
+        return Err(terminal::fail_with(format!(
+            "{} is not the file of a bridge: choose another directory with --data-dir",
+            input.file.display()
+        )));
+    }
+    let written = crate::store::make_folder(folder)
+        .and_then(|()| std::fs::write(&input.file, format!("{HEADER}{plan}")));
+    written.map_err(|error| {
+        terminal::fail_with(format!(
+            "failed to write {}: {error}; choose another directory with --data-dir",
+            input.file.display()
+        ))
+    })
+}
+
+async fn serve(config: Config, plan: &Plan, file: &Path) -> u8 {
+    let guarantees: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
+    // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.
+    let mut hangup = match signal(SignalKind::hangup()) {
+        Ok(hangup) => hangup,
+        Err(error) => return terminal::fail(&error),
+    };
+    let stop = CancellationToken::new();
+    let (on_start, started) = oneshot::channel();
+    let gateway = process::start(config, stop.clone(), |started: Started| {
+        drop(on_start.send(started))
+    });
+    let mut gateway = Box::pin(gateway);
+    let started = tokio::select! {
+        report = &mut gateway => return finish(&report),
+        Ok(started) = started => started,
+    };
+    terminal::out(format!(
+        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n  Config     {}\n",
+        guarantees.join("\n"),
+        started.admin,
+        file.display()
+    ));
+    let mut progress = Progress::new(&started.state, plan);
+    let report = loop {
+        tokio::select! {
+            report = &mut gateway => break report,
+            _ = hangup.recv() => stop.cancel(),
+            () = progress.tick() => {}
+        }
+    };
+    progress.finish();
+    finish(&report)
+}

@@ -1,0 +1,70 @@
+//! Reports the diagnostics of the generated file in terms of the flags of `bridge`.
+
+use weida_bridge::config::{Diagnostic, Diagnostics, Severity};
+
+use super::Side;
+use crate::cli::plan::Plan;
+use crate::cli::terminal;
+
+pub(super) fn print(diagnostics: &Diagnostics, plan: &Plan) {
+    for diagnostic in diagnostics.iter() {
+        let flag = flag(diagnostic, plan).map(|flag| format!("{flag}: "));
+        let text = format!("{}{}", flag.unwrap_or_default(), diagnostic.message);
+        match diagnostic.severity {
+            Severity::Error => drop(terminal::fail_with(text)),
+            Severity::Warning => terminal::note(format!("warning: {text}")),
+        }
+        let help = &diagnostic.help;
+        terminal::note(match diagnostic.code {
+            "E023" => {
+                "  help: use a TLS scheme in the URL, or add --allow-plaintext-password".into()
+            }
+            _ if diagnostic.path.starts_with("admin") => {
+                "  help: pass a loopback address, such as 127.0.0.1:7481".to_owned()
+            }
+            _ if help.contains("password_env") => {
+                let [from, to] = [Side::From, Side::To].map(Side::password_variable);
+                format!("  help: put the source's password in {from}, or the destination's in {to}")
+            }
+            _ if help.contains(" = ") => {
+                format!("  help, in terms of a configuration file: {help}")
+            }
+            _ => format!("  help: {help}"),
+        });
+    }
+}
+
+/// Returns the flag that produced the line of `diagnostic`.
+fn flag(diagnostic: &Diagnostic, plan: &Plan) -> Option<String> {
+    let text = plan.to_string();
+    let lines: Vec<_> = text.lines().take(diagnostic.line).collect();
+    let (line, _) = lines.last()?.split_once(" = ").unwrap_or_default();
+    let tables = lines.iter().filter(|line| line.starts_with('['));
+    let side = match tables
+        .clone()
+        .filter(|table| **table == "[[broker]]")
+        .count()
+    {
+        1 => Side::From,
+        _ => Side::To,
+    };
+    let end = |side: Side, broker| {
+        let key = diagnostic.path.rsplit('.').next()?.split('[').next()?;
+        let mut keys = side.setup(broker).keys.iter();
+        let field = keys.find(|(_, name)| *name == key);
+        Some(field.map_or_else(
+            || format!("--{}", side.as_str()),
+            |(field, _)| side.flag(*field),
+        ))
+    };
+    Some(match (*tables.last()?, line) {
+        ("[[route]]", "from") => end(Side::From, plan.brokers.first()?)?,
+        ("[[route]]", "to") => end(Side::To, plan.brokers.last()?)?,
+        ("[[broker]]", "username") => format!("--{}-user", side.as_str()),
+        ("[[broker]]", "tls") => "--ca-file".to_owned(),
+        ("[[broker]]", _) => format!("--{}", side.as_str()),
+        ("[admin]", _) => "--admin".to_owned(),
+        ("[gateway]", _) => "--data-dir".to_owned(),
+        _ => return None,
+    })
+}

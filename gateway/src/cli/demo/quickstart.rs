@@ -1,0 +1,485 @@
+//! `quickstart`: generates a configuration and a key, runs a gateway on loopback, and prints commands to try.
+
+mod file;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use futures_util::FutureExt as _;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::config::Bind;
+
+use super::{Demo, Endpoints, Sample};
+use crate::cli::ports::{self, reachable};
+use crate::cli::run::{finish, runtime, to_end};
+use crate::cli::{Common, FAILED, INVALID, OK, USAGE, input, terminal};
+use crate::config::{Config, DEFAULT_FILE, admin_place, load};
+use crate::process::{self, Exit, Started};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Arguments {
+    /// Directory for the configuration and the key. Created if it does not exist.
+    #[arg(long, value_name = "DIR", default_value = "weida-gateway-data")]
+    data_dir: PathBuf,
+    /// Listen address for MQTT clients; port 0 picks a free port. Default: 127.0.0.1:1883, or the
+    /// next free port.
+    #[arg(long, value_name = "ADDR", value_parser = address)]
+    mqtt: Option<SocketAddr>,
+    /// Listen address for weida peers. Default: 127.0.0.1:7443, or the next free port.
+    #[arg(long, value_name = "ADDR", value_parser = address)]
+    weida: Option<SocketAddr>,
+    /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480, or the
+    /// next free port.
+    #[arg(long, value_name = "ADDR", value_parser = address)]
+    admin: Option<SocketAddr>,
+    /// Print the addresses as one line of JSON instead of text.
+    #[arg(long)]
+    json: bool,
+    /// Run built-in clients that keep messages moving over MQTT, AMQP 1.0, ZeroMQ and weida until
+    /// Ctrl-C.
+    #[arg(long)]
+    demo: bool,
+    /// Also send demo messages to this NATS server, for example localhost:4222, under `demo.>`. The
+    /// server must not require a login.
+    #[arg(long, value_name = "ADDR", value_parser = address, requires = "demo")]
+    nats: Option<SocketAddr>,
+}
+
+/// The default log filter: warnings, and why an MQTT client was rejected or disconnected.
+const LOG_FILTER: &str = "warn,weida_mqtt::io=info,weida_mqtt::io::listener=warn";
+
+const fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
+}
+
+/// Parses `IP:PORT` or resolves `HOST:PORT`.
+fn address(text: &str) -> Result<SocketAddr, String> {
+    if let Ok(address) = text.parse() {
+        return Ok(address);
+    }
+    let mut found = text
+        .to_socket_addrs()
+        .map_err(|error| format!("expected IP:PORT or HOST:PORT: {error}"))?
+        .collect::<Vec<_>>();
+    // Prefer IPv4: not every client tries IPv6.
+    found.sort_by_key(SocketAddr::is_ipv6);
+    found
+        .first()
+        .copied()
+        .ok_or_else(|| "the host name did not resolve to an address".to_owned())
+}
+
+impl Arguments {
+    fn file_options(&self) -> file::Options {
+        let tcp = |at: SocketAddr| TcpListener::bind(at).is_ok();
+        let udp = |at: SocketAddr| UdpSocket::bind(at).is_ok();
+        file::Options {
+            mqtt: self.mqtt.unwrap_or_else(|| free_port(1883, "MQTT", tcp)),
+            weida: self.weida.unwrap_or_else(|| free_port(7443, "weida", udp)),
+            admin: self
+                .admin
+                .unwrap_or_else(|| free_port(7480, "the dashboard", tcp)),
+            demo: self.demo,
+            nats: self.nats,
+        }
+    }
+}
+
+/// Returns `port` on loopback, or the next free port if it is in use.
+fn free_port(port: u16, what: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
+    let mut near = (port..port.saturating_add(20)).map(loopback);
+    let found = near
+        .find(|address| is_free(*address))
+        .unwrap_or(loopback(0));
+    if found.port() != port {
+        terminal::note(format!(
+            "port {port} is in use; using {} for {what}",
+            match found.port() {
+                0 => "a random port".to_owned(),
+                other => other.to_string(),
+            }
+        ));
+    }
+    found
+}
+
+pub(in crate::cli) fn run(common: &Common, arguments: &Arguments) -> u8 {
+    if let Some(file) = common.named_file() {
+        let file = file.display();
+        terminal::fail_with(format!(
+            "quickstart generates its own configuration in --data-dir; to run your file, use `weida-gateway --config {file} run`"
+        ));
+        return USAGE;
+    }
+    let signals = match catch_signals() {
+        Ok(signals) => signals,
+        Err(error) => {
+            return terminal::fail_with(format!("failed to install signal handlers: {error}"));
+        }
+    };
+    let (config, path) = match prepare(arguments) {
+        Ok(prepared) => prepared,
+        Err(code) => return code,
+    };
+    // Keep the instructions on the screen; `--log info` shows the rest.
+    let mut telemetry = config.telemetry.clone();
+    if !arguments.json {
+        LOG_FILTER.clone_into(&mut telemetry.level);
+    }
+    if let Err(code) = common.start_logging(&telemetry) {
+        return code;
+    }
+    let runtime = match runtime(&config) {
+        Ok(runtime) => runtime,
+        Err(code) => return code,
+    };
+    to_end(runtime, serve(config, &path, arguments, signals))
+}
+
+/// Catches SIGINT and SIGTERM from now on, so that a signal does not kill the process before the gateway handles them.
+fn catch_signals() -> std::io::Result<[Signal; 2]> {
+    // Signal handlers are process-wide and outlive this runtime.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _guard = runtime.enter();
+    Ok([
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    ])
+}
+
+/// Generates the configuration, unless the user has edited it, and loads it.
+fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
+    let folder = &arguments.data_dir;
+    let path = folder.join(DEFAULT_FILE);
+    let io = |error: std::io::Error| {
+        terminal::fail_with(format!(
+            "failed to set up {}: {error}; choose another directory with --data-dir",
+            path.display()
+        ))
+    };
+    crate::store::make_folder(folder).map_err(io)?;
+    let input = input(path.clone());
+    let socket = admin_place(&input).socket.filter(|_| path.exists());
+    if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
+        return Err(terminal::fail_with(format!(
+            "another gateway is using {}; stop it, or choose another directory with --data-dir",
+            folder.display()
+        )));
+    }
+    let is_edited = file::is_edited(&path).map_err(io)?;
+    if !is_edited {
+        file::write(folder, &path, &arguments.file_options()).map_err(io)?;
+    }
+    let (config, report) = load(&input).map_err(|report| {
+        terminal::report(&report);
+        INVALID
+    })?;
+    terminal::report(&report);
+    if is_edited {
+        check_edited(&config, arguments, &path)?;
+    }
+    Ok((config, path))
+}
+
+/// Rejects an edited configuration that contradicts the arguments or needs a port that is in use.
+fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(), u8> {
+    let bound = |protocol: &str| {
+        let mut listeners = config
+            .instances
+            .iter()
+            .filter(|instance| instance.listener().is_some());
+        let listener = listeners.find(|listener| listener.adapter.protocol == protocol)?;
+        listener.caps.addresses.first().cloned()
+    };
+    let asked = [
+        ("--mqtt", arguments.mqtt, bound("mqtt")),
+        ("--weida", arguments.weida, bound("weida")),
+        (
+            "--admin",
+            arguments.admin,
+            Some(Bind::Ip(config.admin.bind)),
+        ),
+    ];
+    for (flag, wanted, has) in asked {
+        let wanted = wanted.map(Bind::Ip);
+        if wanted.is_some() && wanted != has {
+            let has = has.map_or_else(|| "none".to_owned(), |address| address.to_string());
+            terminal::fail_with(format!(
+                "{flag} conflicts with the address in {} ({has}); change the file or omit {flag}",
+                path.display()
+            ));
+            return Err(FAILED);
+        }
+    }
+    if arguments.nats.is_some()
+        && config
+            .instances
+            .iter()
+            .all(|instance| instance.adapter.protocol != "nats")
+    {
+        return Err(terminal::fail_with(format!(
+            "{} has no NATS broker; delete the file to regenerate it, or omit --nats",
+            path.display()
+        )));
+    }
+    if let Some(at) = ports::taken(config).first() {
+        terminal::fail_with(format!(
+            "{at} is already in use; stop the program that uses it, change `bind` in {}, or delete the file to regenerate it with free ports",
+            path.display()
+        ));
+        return Err(FAILED);
+    }
+    Ok(())
+}
+
+async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: [Signal; 2]) -> u8 {
+    let stop = CancellationToken::new();
+    let ended = CancellationToken::new();
+    let (on_start, started) = oneshot::channel();
+    let gateway = async {
+        let report = process::start(config, stop.clone(), move |started: Started| {
+            // The receiver lives until the gateway ends.
+            let _: Result<(), Started> = on_start.send(started);
+        })
+        .await;
+        ended.cancel();
+        report
+    };
+    let front = async {
+        // If the gateway fails to start, it reports the error itself.
+        let Ok(started) = started.await else {
+            return OK;
+        };
+        let mut signals = signals.iter_mut();
+        if signals.any(|signal| signal.recv().now_or_never().is_some()) {
+            stop.cancel();
+            return OK;
+        }
+        let places = Places::of(&started, path, arguments.nats);
+        let code = match arguments.demo {
+            true => {
+                let demo = Box::pin(run_demo(&started, &places, arguments));
+                ended.run_until_cancelled(demo).await.unwrap_or(OK)
+            }
+            false => announce(&places, None, arguments),
+        };
+        if code != OK {
+            stop.cancel();
+        }
+        code
+    };
+    let (report, code) = tokio::join!(gateway, front);
+    match report.exit {
+        // Abandoning a few demo messages, for example in a paused route, is not a failure.
+        Exit::DrainExpired if arguments.demo => code,
+        _ => finish(&report).max(code),
+    }
+}
+
+/// Runs the demo. Returns only if it fails, with the exit code.
+async fn run_demo(started: &Started, places: &Places, arguments: &Arguments) -> u8 {
+    let Some(demo) = Demo::new(&places.endpoints, Arc::clone(&started.state)) else {
+        return terminal::fail_with(format!(
+            "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or omit --demo",
+            places.config.display()
+        ));
+    };
+    // An edited configuration may route real messages, which other local users must not control.
+    if matches!(file::is_edited(&places.config), Ok(false)) {
+        started.access.allow_local_dashboard();
+    }
+    let output = async {
+        let code = announce(places, Some(&demo.samples().await), arguments);
+        if code != OK {
+            return code;
+        }
+        if arguments.json {
+            return std::future::pending().await;
+        }
+        match demo.print_progress().await {}
+    };
+    tokio::select! {
+        error = demo.run() => terminal::fail(&error),
+        code = output => code,
+    }
+}
+
+/// Prints the addresses, the demo's first messages and commands to try.
+fn announce(places: &Places, samples: Option<&[Sample<'_>]>, arguments: &Arguments) -> u8 {
+    if !arguments.json {
+        return terminal::out(places.to_text(samples));
+    }
+    let mut line = places.to_json();
+    if let Some(samples) = samples {
+        line["demo"] = samples.iter().map(Sample::to_json).collect();
+    }
+    terminal::out(line)
+}
+
+/// The gateway's addresses, as a client on this machine reaches them.
+struct Places {
+    fingerprint: String,
+    endpoints: Endpoints,
+    admin: SocketAddr,
+    config: PathBuf,
+}
+
+impl Places {
+    fn of(started: &Started, path: &Path, nats: Option<SocketAddr>) -> Self {
+        let found = |protocol: &str| {
+            let found = started
+                .listeners
+                .iter()
+                .find(|bound| bound.protocol == protocol);
+            found.and_then(|bound| bound.address.ip()).map(reachable)
+        };
+        let bound = |protocol: &str| found(protocol).unwrap_or(loopback(0));
+        Self {
+            fingerprint: started.fingerprint.to_string(),
+            endpoints: Endpoints {
+                mqtt: bound("mqtt"),
+                weida: format!("weida://{}@{}", started.fingerprint, bound("weida")),
+                amqp: found("amqp10"),
+                zmq: found("zmq"),
+                nats,
+            },
+            admin: reachable(started.admin),
+            config: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+        }
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        let Endpoints {
+            mqtt,
+            weida,
+            amqp,
+            zmq,
+            ..
+        } = &self.endpoints;
+        serde_json::json!({
+            "schema": 1,
+            "fingerprint": self.fingerprint,
+            "mqtt": mqtt.to_string(),
+            "weida": weida,
+            "subscribe": format!("{weida}/mqtt"),
+            "push": format!("{weida}/to-mqtt"),
+            "amqp": amqp.map(|address| address.to_string()),
+            "zeromq": zmq.map(|address| address.to_string()),
+            "admin": format!("http://{}", self.admin),
+            "config": self.config,
+            "pid": std::process::id(),
+        })
+    }
+
+    fn to_text(&self, samples: Option<&[Sample<'_>]>) -> String {
+        let Endpoints {
+            mqtt,
+            weida,
+            amqp,
+            zmq,
+            nats,
+        } = &self.endpoints;
+        let client = format!("-h {} -p {}", mqtt.ip(), mqtt.port());
+        let mut others = String::new();
+        for (name, address) in [("AMQP 1.0", amqp), ("ZeroMQ", zmq)] {
+            if let Some(address) = address {
+                others += &format!("  {name:<10} {address}\n");
+            }
+        }
+        let (mut demo, mut filter) = (String::new(), "plant.#");
+        if let Some(samples) = samples {
+            // Leaves out the demo's own messages.
+            filter = "plant.7.#";
+            demo += "\nDemo messages are flowing through these routes. Open the dashboard to watch them.\n\n";
+            for sample in samples {
+                demo += &format!("  {sample}\n");
+            }
+            if nats.is_none() {
+                demo += "\nTo include a NATS server, restart with --nats HOST:4222.\n";
+            }
+        }
+        format!(
+            "weida-gateway {version} is running. Press Ctrl-C to stop it.
+
+  Dashboard  http://{admin}/
+  MQTT       {mqtt}
+{others}  weida      {weida}
+  Config     {config}
+{demo}
+To send your own messages, run each command in its own terminal. They need the Mosquitto
+clients and the weida command (cargo install --path weida/runtime).
+
+  # MQTT to weida
+  weida sub --filter '{filter}' '{weida}/mqtt'
+  mosquitto_pub {client} -t plant/7/temp -m 21.5 -q 1
+
+  # weida to MQTT
+  mosquitto_sub {client} -t 'cmd/#' -v
+  echo open | weida send --topic cmd.7.open '{weida}/to-mqtt'
+",
+            version = env!("CARGO_PKG_VERSION"),
+            admin = self.admin,
+            config = self.config.display(),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places() -> Places {
+        Places {
+            fingerprint: "sha256:ab".into(),
+            endpoints: Endpoints {
+                mqtt: loopback(1),
+                weida: "weida://sha256:ab@127.0.0.1:2".into(),
+                amqp: Some(loopback(4)),
+                zmq: None,
+                nats: None,
+            },
+            admin: loopback(3),
+            config: "/x/gateway.toml".into(),
+        }
+    }
+
+    #[test]
+    fn json_output_is_one_line() {
+        let line = places().to_json().to_string();
+        assert!(!line.contains('\n'));
+        let value: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(value["subscribe"], "weida://sha256:ab@127.0.0.1:2/mqtt");
+        assert_eq!(value["mqtt"], "127.0.0.1:1");
+    }
+
+    #[test]
+    fn printed_commands_have_the_bound_ports() {
+        let text = places().to_text(None);
+        assert!(text.contains("mosquitto_pub -h 127.0.0.1 -p 1 -t plant/7/temp"));
+        assert!(text.contains("weida sub --filter 'plant.#' 'weida://sha256:ab@127.0.0.1:2/mqtt'"));
+        assert!(text.contains("AMQP 1.0   127.0.0.1:4\n") && !text.contains("ZeroMQ"));
+    }
+
+    #[test]
+    fn port_in_use_is_skipped() {
+        let others = [1883, 1884];
+        let is_free = |at: SocketAddr| !others.contains(&at.port());
+        assert_eq!(free_port(1883, "MQTT", is_free), loopback(1885));
+        assert_eq!(free_port(7443, "weida", is_free), loopback(7443));
+        assert_eq!(free_port(1883, "MQTT", |_| false), loopback(0));
+    }
+
+    #[test]
+    fn host_name_is_resolved() {
+        assert_eq!(address("127.0.0.1:5"), Ok(loopback(5)));
+        assert_eq!(address("localhost:5"), Ok(loopback(5)));
+        assert!(address("localhost").is_err() && address("1883").is_err());
+    }
+}

@@ -1,0 +1,326 @@
+//! The questions of `init`: which brokers to use, and what should go where.
+//!
+//! Each answer is checked with the normal loader, and each login with the adapter's probe.
+
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+
+use weida_bridge::adapter::setup::{EndSetup, Selection};
+use weida_bridge::config::{Diagnostic, Diagnostics};
+use zeroize::Zeroizing;
+
+use super::{Arguments, Project, detect, split_reads};
+use crate::cli::check::{connect, guarantee};
+use crate::cli::plan::{
+    ALLOW_PLAINTEXT, Broker, BrokerUrl, Login, Password, Plan, is_incomplete, url_forms,
+};
+use crate::cli::{OK, input, terminal};
+use crate::config::{Config, load_text};
+
+pub(super) struct Dialog<'a> {
+    arguments: &'a Arguments,
+    /// The warnings that the user has accepted.
+    accepted: Vec<String>,
+}
+
+impl<'a> Dialog<'a> {
+    pub(super) const fn new(arguments: &'a Arguments) -> Self {
+        Self {
+            arguments,
+            accepted: Vec::new(),
+        }
+    }
+
+    /// Offers the brokers of the flags or of this machine, and asks for others.
+    pub(super) fn ask_for_brokers(&self, project: &mut Project) -> Result<(), u8> {
+        terminal::note("Press Enter to accept a default, or Ctrl-C to cancel.\n");
+        let given = std::mem::take(&mut project.plan.brokers);
+        let searches =
+            given.is_empty() && !self.arguments.offline && project.own_network().is_none();
+        for (broker, reads) in given.into_iter().zip(std::mem::take(&mut project.reads)) {
+            let login = Login {
+                user: broker.user,
+                password: None,
+            };
+            self.add_broker(project, broker.url, login, reads)?;
+        }
+        for url in searches.then(detect::local_brokers).unwrap_or_default() {
+            if confirm(
+                &format!("Found: {} at {url}. Use it?", url.setup.product),
+                true,
+            )? {
+                self.add_broker(project, url, Login::default(), None)?;
+            }
+        }
+        terminal::note(format!("To add a broker, enter its URL: {}.", url_forms()));
+        loop {
+            let answer = Zeroizing::new(ask("Broker URL (empty to continue)")?);
+            match (answer.is_empty(), project.plan.brokers.is_empty()) {
+                (true, false) => return Ok(()),
+                (true, true) => terminal::note("Enter at least one broker."),
+                (false, _) => {
+                    let (address, reads) = split_reads(&answer);
+                    match BrokerUrl::parse(address) {
+                        Ok((url, login)) => {
+                            self.add_broker(project, url, login, reads.map(str::to_owned))?
+                        }
+                        Err(error) => terminal::note(error),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Asks for the login until it works or the user accepts the failure.
+    fn add_broker(
+        &self,
+        project: &mut Project,
+        url: BrokerUrl,
+        mut login: Login,
+        reads: Option<String>,
+    ) -> Result<(), u8> {
+        if let Some(problem) = project.unreachable_from_container(&url) {
+            terminal::note(problem);
+            return Ok(());
+        }
+        let mut broker = project.plan.new_broker(url, None);
+        while broker.setup().has_login {
+            self.ask_for_login(project, &mut broker, std::mem::take(&mut login))?;
+            broker.extra.clear();
+            if broker.password.is_some() && !broker.url.scheme.tls && !broker.url.is_local() {
+                let question = "This URL has no TLS. Send the password in clear text?";
+                if !confirm(question, false)? {
+                    project.passwords.retain(|(name, _)| *name != broker.name);
+                    terminal::note(format!(
+                        "Skipped {}. Enter it with a TLS scheme.",
+                        broker.url
+                    ));
+                    return Ok(());
+                }
+                broker.extra.push(ALLOW_PLAINTEXT.to_owned());
+            }
+            if self.arguments.offline
+                || probe(project, &broker)
+                // Another login does not help if nothing listens there.
+                || detect::connect(&broker.url).is_none()
+                || !confirm("Try another login?", true)?
+            {
+                break;
+            }
+        }
+        project.plan.brokers.push(broker);
+        project.reads.push(reads);
+        Ok(())
+    }
+
+    fn ask_for_login(
+        &self,
+        project: &mut Project,
+        broker: &mut Broker,
+        login: Login,
+    ) -> Result<(), u8> {
+        project.passwords.retain(|(name, _)| *name != broker.name);
+        let user = match login.user {
+            Some(user) => user,
+            None => ask(&format!("User name at {} (empty for none)", broker.url))?,
+        };
+        broker.user = Some(user).filter(|user| !user.is_empty());
+        broker.password = broker
+            .user
+            .as_ref()
+            .and_then(|_| project.given_password(self.arguments));
+        if let (Some(user), None) = (&broker.user, &broker.password) {
+            let password = login.password.map_or_else(|| ask_for_password(user), Ok)?;
+            // The password stays in memory until `init` writes its files.
+            broker.password = Some(Password::Variable(variable(&broker.name)));
+            project.passwords.push((broker.name.clone(), password));
+        }
+        Ok(())
+    }
+
+    /// Asks for routes until there is at least one and the user wants no more.
+    pub(super) fn ask_for_routes(&mut self, project: &mut Project) -> Result<(), u8> {
+        terminal::note("\nBrokers:");
+        for (broker, number) in project.plan.brokers.iter().zip(1..) {
+            terminal::note(format!("  {number}. {} ({})", broker.name, broker.url));
+        }
+        loop {
+            let brokers = &project.plan.brokers;
+            let source = choose("\nRead from which broker?", brokers, 0)?;
+            let setup = brokers[source].setup();
+            let from = match &project.reads[source] {
+                Some(reads) if project.plan.routes.is_empty() => {
+                    Selection(vec![(setup.join.field, reads.clone())])
+                }
+                _ => select(&setup.source)?,
+            };
+            let sink = choose(
+                "Write to which broker?",
+                brokers,
+                (source + 1) % brokers.len(),
+            )?;
+            let to = select(&brokers[sink].setup().sink)?;
+            let mut plan = project.plan.clone();
+            plan.add_route(brokers[source].source(from), brokers[sink].sink(to));
+            match self.review(project, &plan)? {
+                true => project.plan = plan,
+                false => project.reads[source] = None,
+            }
+            if !project.plan.routes.is_empty() && !confirm("Add another route?", false)? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Shows what the loader reports for the last route of `plan`, and returns whether to keep it.
+    fn review(&mut self, project: &Project, plan: &Plan) -> Result<bool, u8> {
+        let (config, warnings) = match load(project, &plan.without_unused_brokers()) {
+            Ok(loaded) => loaded,
+            Err(errors) => {
+                errors.iter().for_each(explain);
+                terminal::note("The route was not added.");
+                return Ok(false);
+            }
+        };
+        let is_new = |warning: &&Diagnostic| !self.accepted.contains(&warning.message);
+        if warnings
+            .iter()
+            .filter(is_new)
+            .inspect(|warning| explain(warning))
+            .count()
+            > 0
+            && !confirm("Keep this route?", false)?
+        {
+            return Ok(false);
+        }
+        self.accepted = warnings
+            .iter()
+            .map(|warning| warning.message.clone())
+            .collect();
+        if let Some(route) = config.routes.last() {
+            terminal::note(guarantee::describe(route));
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the name under which the loader finds a password that is not yet in a file.
+fn variable(broker: &str) -> String {
+    format!("PASSWORD_{}", broker.to_uppercase().replace('-', "_"))
+}
+
+fn load(project: &Project, plan: &Plan) -> Result<(Config, Diagnostics), Diagnostics> {
+    let mut input = input(project.path.clone());
+    let passwords = project.passwords.iter();
+    input.environment = passwords
+        .map(|(broker, password)| (variable(broker), password.as_str().to_owned()))
+        .collect();
+    load_text(&input, plan.to_string())
+}
+
+/// Connects to the broker, prints the result, and returns whether it accepted the login.
+fn probe(project: &Project, broker: &Broker) -> bool {
+    let plan = Plan {
+        brokers: vec![broker.clone()],
+        ..Plan::default()
+    };
+    match load(project, &plan) {
+        Ok((config, _)) => connect::run(&config) == OK,
+        Err(errors) => {
+            errors.iter().for_each(explain);
+            false
+        }
+    }
+}
+
+fn explain(diagnostic: &Diagnostic) {
+    terminal::note(format!(
+        "{}\n  help: {}",
+        diagnostic.message, diagnostic.help
+    ));
+}
+
+/// Asks the adapter's questions for one end of a route.
+fn select(setup: &EndSetup) -> Result<Selection, u8> {
+    loop {
+        let mut selection = Selection::default();
+        for question in setup.questions {
+            let answer = ask(question.text)?;
+            if !answer.is_empty() {
+                selection.0.push((question.field, answer));
+                if question.is_final {
+                    break;
+                }
+            }
+        }
+        if !is_incomplete(setup, &selection) {
+            return Ok(selection);
+        }
+        terminal::note("The route needs an answer here.");
+    }
+}
+
+/// Asks for a broker by number or name, and returns its index.
+fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, u8> {
+    loop {
+        let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
+        let is_meant =
+            |index: &usize| brokers[*index].name == answer || answer.parse() == Ok(index + 1);
+        match (0..brokers.len()).find(is_meant) {
+            Some(index) => return Ok(index),
+            None if answer.is_empty() => return Ok(default),
+            None => terminal::note(format!(
+                "Enter a name, or a number from 1 to {}.",
+                brokers.len()
+            )),
+        }
+    }
+}
+
+fn confirm(question: &str, default: bool) -> Result<bool, u8> {
+    let choices = if default { "Y/n" } else { "y/N" };
+    loop {
+        match &*ask(&format!("{question} [{choices}]"))?.to_lowercase() {
+            "" => return Ok(default),
+            "y" | "yes" => return Ok(true),
+            "n" | "no" => return Ok(false),
+            _ => terminal::note("Enter y or n."),
+        }
+    }
+}
+
+/// Reads a non-empty password. A terminal does not show it.
+fn ask_for_password(user: &str) -> Result<Zeroizing<String>, u8> {
+    let question = format!("Password for {user}");
+    loop {
+        let password = Zeroizing::new(match std::io::stdin().is_terminal() {
+            true => rpassword::prompt_password(format!("{question}: ")).map_err(|_| no_input())?,
+            false => read_line(&question)?,
+        });
+        if !password.is_empty() {
+            return Ok(password);
+        }
+    }
+}
+
+fn ask(question: &str) -> Result<String, u8> {
+    Ok(read_line(question)?.trim().to_owned())
+}
+
+fn read_line(question: &str) -> Result<String, u8> {
+    let mut line = String::new();
+    let asked = write!(std::io::stderr(), "{question}: ");
+    match asked.and_then(|()| std::io::stdin().lock().read_line(&mut line)) {
+        Ok(1..) => {
+            line.truncate(line.trim_end_matches(['\r', '\n']).len());
+            Ok(line)
+        }
+        Ok(0) | Err(_) => Err(no_input()),
+    }
+}
+
+fn no_input() -> u8 {
+    terminal::note("");
+    terminal::usage(
+        "no input, so nothing was written: answer the questions, or pass `--broker URL`",
+    )
+}

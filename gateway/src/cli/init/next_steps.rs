@@ -1,0 +1,165 @@
+//! What `init` prints last: how to start the gateway, and how to test its routes.
+
+use std::path::Path;
+
+use weida_bridge::adapter::setup::shell_word;
+
+use super::container::NAME;
+use super::{Project, TOKEN_FILE};
+use crate::cli::plan::{Broker, Route, TestCommands};
+use crate::cli::ports::{self, reachable};
+use crate::cli::{NO_BROKER, OK, input, terminal};
+use crate::config::{Config, DEFAULT_FILE, load};
+use crate::process::identity;
+
+/// Prints the next steps, given the exit code of `check`.
+pub(super) fn print(project: &Project, code: u8) {
+    let file = project.path.display();
+    if !project.listeners.warnings.is_empty() {
+        let warnings = project.listeners.warnings.join("\n");
+        terminal::note(format!(
+            "{warnings}\nto restrict access, edit each [[acl]] in {file}"
+        ));
+    }
+    let gateway = match project.path == Path::new(DEFAULT_FILE) {
+        true => "weida-gateway".to_owned(),
+        false => format!("weida-gateway --config {}", shell_word(&file.to_string())),
+    };
+    if code != OK {
+        terminal::note(format!(
+            "\nFix the errors above in {file}, then retry with `{gateway} check --connect`."
+        ));
+    }
+    terminal::note(match &project.container {
+        Some(container) => {
+            format!(
+                "\nStart the gateway from this directory:\n\n  {}",
+                container.start_command(project)
+            )
+        }
+        None => format!("\nStart the gateway:\n\n  {gateway} run"),
+    });
+    // The gateway waits for a broker that is down, so that is no reason to stop here.
+    let loaded = matches!(code, OK | NO_BROKER).then(|| load(&input(project.path.clone())));
+    let Some(Ok((config, _))) = loaded else {
+        return;
+    };
+    for address in ports::taken(&config) {
+        terminal::note(format!(
+            "\n{address} is already in use: stop the other process, or change `bind` in {file}."
+        ));
+    }
+    print_tests(project, &config, &gateway);
+    let status = match project.container {
+        Some(_) => format!("docker exec {NAME} weida-gateway status"),
+        None => format!("{gateway} status"),
+    };
+    terminal::note(format!(
+        "\n`{status}` shows the routes. The dashboard is at http://{}/, and its token is in {}.",
+        reachable(project.admin),
+        project.path.with_file_name(TOKEN_FILE).display()
+    ));
+}
+
+fn print_tests(project: &Project, config: &Config, gateway: &str) {
+    let folder = project.path.parent().unwrap_or(Path::new(""));
+    let mut tests: Vec<(&Route, TestCommands<'_>)> = Vec::new();
+    for route in &project.plan.routes {
+        let checked = config
+            .routes
+            .iter()
+            .find(|checked| checked.spec.route.id.as_str() == route.name);
+        tests.extend(checked.map(|checked| {
+            (
+                route,
+                TestCommands::new(&project.plan, route, &checked.spec, folder),
+            )
+        }));
+    }
+    if project.listeners.peers.is_none() {
+        for (route, commands) in &tests {
+            print_test(project, route, None, commands);
+        }
+        return;
+    }
+    // Joined brokers have many routes. One test is enough, and a container must be able to run it.
+    let is_runnable = |client: &Option<(&Broker, String)>| {
+        client.as_ref().is_some_and(|(broker, _)| {
+            project.container.is_none() || broker.setup().listener.is_some()
+        })
+    };
+    let runnable = tests
+        .iter()
+        .filter(|(_, commands)| is_runnable(&commands.subscribe));
+    let best = runnable.min_by_key(|(_, commands)| {
+        let is_at_listener = commands
+            .subscribe
+            .as_ref()
+            .is_some_and(|(broker, _)| broker.is_listener);
+        (!is_runnable(&commands.publish), !is_at_listener)
+    });
+    if let Some((route, commands)) = best.filter(|(route, _)| route.from.broker.is_some()) {
+        print_test(project, route, None, commands);
+    }
+    let to_peers = tests.iter().find(|(route, _)| route.to.broker.is_none());
+    if let (Some((route, commands)), None) = (to_peers, &project.container) {
+        match peer_command(project, config, route) {
+            Some(subscribe) => print_test(project, route, Some(subscribe), commands),
+            None => terminal::note(format!(
+                "\nOnce it runs, `{gateway} identity show` prints the addresses for weida peers."
+            )),
+        }
+    }
+}
+
+/// Prints the commands for one route. `peer` is the subscriber of a route to weida peers.
+fn print_test(project: &Project, route: &Route, peer: Option<String>, commands: &TestCommands<'_>) {
+    let mut sources = Vec::from_iter(
+        peer.as_ref()
+            .map(|_| "`cargo install --path weida/runtime`"),
+    );
+    let mut lines = Vec::from_iter(peer);
+    for (broker, command) in commands.subscribe.iter().chain(&commands.publish) {
+        let setup = broker.setup();
+        lines.push(match (&project.container, &setup.listener) {
+            (Some(container), Some(listener)) => {
+                container.client_command(listener.client_image, command)
+            }
+            _ => {
+                sources.push(setup.clients);
+                command.clone()
+            }
+        });
+    }
+    if lines.is_empty() {
+        return;
+    }
+    sources.dedup();
+    let sources = match sources.is_empty() {
+        true => String::new(),
+        false => format!("\nThe clients come from {}.", sources.join(" and ")),
+    };
+    terminal::note(format!(
+        "\nTo test route {}, run each command in its own terminal.{sources}\n\n  {}",
+        route.name,
+        lines.join("\n  ")
+    ));
+}
+
+/// Returns the command with which a weida peer subscribes to `route`.
+fn peer_command(project: &Project, config: &Config, route: &Route) -> Option<String> {
+    let settings = &config.settings.identity;
+    // An existing folder may belong to the user who will run the gateway, and so must the key.
+    let identity = match settings.key_file.parent()?.exists() {
+        true => identity::load(settings),
+        false => identity::load_or_create(settings),
+    };
+    let fingerprint = identity.ok()?.fingerprint().ok()?;
+    let (address, name) = (
+        reachable(project.listeners.peers?),
+        route.from.broker.as_ref()?,
+    );
+    Some(format!(
+        "weida sub --identity me.pem 'weida://{fingerprint}@{address}/{name}'"
+    ))
+}

@@ -1,0 +1,204 @@
+//! The configuration that `init` and `bridge` generate, and its TOML text.
+
+mod clients;
+mod url;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
+
+pub(super) use self::clients::TestCommands;
+pub(super) use self::url::{BrokerUrl, Login, UrlError, url_forms, without_login};
+
+/// A configuration that has not been checked yet.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Plan {
+    /// The lines of `[gateway]`.
+    pub(super) gateway: Vec<String>,
+    pub(super) brokers: Vec<Broker>,
+    pub(super) routes: Vec<Route>,
+    /// The listeners and their ACL rules, as TOML.
+    pub(super) listeners: String,
+    /// The lines of `[admin]`.
+    pub(super) admin: Vec<String>,
+}
+
+/// A broker, or a listener of the gateway that takes the place of one.
+#[derive(Debug, Clone)]
+pub(super) struct Broker {
+    pub(super) name: String,
+    pub(super) url: BrokerUrl,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<Password>,
+    /// Further lines of its table.
+    pub(super) extra: Vec<String>,
+    /// Whether it is a listener, whose table is in [`Plan::listeners`].
+    pub(super) is_listener: bool,
+}
+
+/// Where the gateway finds a password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Password {
+    Variable(String),
+    /// A path as written in the configuration.
+    File(PathBuf),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Route {
+    pub(super) name: String,
+    pub(super) from: End,
+    pub(super) to: End,
+}
+
+/// The `from` or `to` table of a route.
+#[derive(Debug, Clone, Default)]
+pub(super) struct End {
+    /// The name of its broker or listener.
+    pub(super) broker: Option<String>,
+    pub(super) selection: Selection,
+    /// Its entries, each as `key = value`.
+    pub(super) entries: Vec<String>,
+}
+
+/// The line that permits a password on a connection without TLS.
+pub(super) const ALLOW_PLAINTEXT: &str = "allow_plaintext_password = true";
+
+/// Formats `key = "value"`.
+pub(super) fn entry(key: &str, value: impl fmt::Display) -> String {
+    format!("{key} = {}", toml_string(&value.to_string()))
+}
+
+/// Returns `base`, or the first of `base-2`, `base-3` and so on that is not taken.
+fn unique(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let (mut name, mut number) = (base.to_owned(), 1);
+    while is_taken(&name) {
+        number += 1;
+        name = format!("{base}-{number}");
+    }
+    name
+}
+
+impl Plan {
+    /// Creates a broker under a name that is free. The caller adds it.
+    pub(super) fn new_broker(&self, url: BrokerUrl, user: Option<String>) -> Broker {
+        Broker {
+            name: unique(url.setup.name, |name| self.broker(name).is_some()),
+            url,
+            user,
+            password: None,
+            extra: Vec::new(),
+            is_listener: false,
+        }
+    }
+
+    pub(super) fn broker(&self, name: &str) -> Option<&Broker> {
+        self.brokers.iter().find(|broker| broker.name == name)
+    }
+
+    /// Adds a route that is named after the brokers at its ends.
+    pub(super) fn add_route(&mut self, from: End, to: End) {
+        let [source, sink] = [&from, &to].map(|end| end.broker.as_deref().unwrap_or_default());
+        let is_taken = |name: &str| self.routes.iter().any(|route| route.name == name);
+        let name = unique(&format!("{source}-to-{sink}"), is_taken);
+        self.routes.push(Route { name, from, to });
+    }
+
+    /// Returns the plan without the brokers that no route uses.
+    pub(super) fn without_unused_brokers(&self) -> Self {
+        let mut plan = self.clone();
+        plan.brokers
+            .retain(|broker| self.usage(broker) != (false, false));
+        plan
+    }
+
+    /// Returns whether routes read from the broker, and whether they write to it.
+    fn usage(&self, broker: &Broker) -> (bool, bool) {
+        let is_here = |end: &End| end.broker.as_ref() == Some(&broker.name);
+        (
+            self.routes.iter().any(|route| is_here(&route.from)),
+            self.routes.iter().any(|route| is_here(&route.to)),
+        )
+    }
+
+    fn broker_table(&self, broker: &Broker) -> String {
+        let mut lines = vec![entry("name", &broker.name), entry("url", &broker.url)];
+        lines.extend(broker.user.iter().map(|user| entry("username", user)));
+        lines.extend(broker.password.iter().map(|password| match password {
+            Password::Variable(name) => entry("password_env", name),
+            Password::File(path) => entry("password_file", path.display()),
+        }));
+        lines.extend_from_slice(&broker.extra);
+        let (reads, writes) = self.usage(broker);
+        let own = (broker.setup().broker_keys)(reads, writes);
+        format!("[[broker]]\n{}\n{own}", lines.join("\n"))
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let table = |name: &str, lines: &[String]| {
+            (!lines.is_empty()).then(|| format!("[{name}]\n{}\n", lines.join("\n")))
+        };
+        let mut tables = Vec::from_iter(table("gateway", &self.gateway));
+        let brokers = self.brokers.iter().filter(|broker| !broker.is_listener);
+        tables.extend(brokers.map(|broker| self.broker_table(broker)));
+        tables.extend(self.routes.iter().map(|Route { name, from, to }| {
+            let (from, to) = (from.entries.join(", "), to.entries.join(", "));
+            format!("[[route]]\nname = \"{name}\"\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
+        }));
+        tables.extend((!self.listeners.is_empty()).then(|| self.listeners.clone()));
+        tables.extend(table("admin", &self.admin));
+        f.write_str(&tables.join("\n"))
+    }
+}
+
+impl Broker {
+    pub(super) const fn setup(&self) -> &'static BrokerSetup {
+        self.url.setup
+    }
+
+    /// Returns the `from` table that reads `selection` here.
+    pub(super) fn source(&self, selection: Selection) -> End {
+        self.end(&self.setup().source, selection)
+    }
+
+    /// Returns the `to` table that writes to `selection` here.
+    pub(super) fn sink(&self, selection: Selection) -> End {
+        self.end(&self.setup().sink, selection)
+    }
+
+    /// Returns the entry that assigns a route end to this broker.
+    pub(super) fn reference(&self) -> String {
+        let key = if self.is_listener {
+            "listener"
+        } else {
+            "broker"
+        };
+        entry(key, &self.name)
+    }
+
+    fn end(&self, setup: &EndSetup, mut selection: Selection) -> End {
+        (setup.complete)(&mut selection);
+        let entries = setup.keys.iter().filter_map(|&(field, key)| {
+            let values: Vec<_> = selection.all(field).map(toml_string).collect();
+            match &values[..] {
+                [] => None,
+                [value] => Some(format!("{key} = {value}")),
+                values => Some(format!("{key} = [{}]", values.join(", "))),
+            }
+        });
+        End {
+            broker: Some(self.name.clone()),
+            entries: [self.reference()].into_iter().chain(entries).collect(),
+            selection,
+        }
+    }
+}
+
+/// Returns whether `selection` lacks every field of which `setup` needs one.
+pub(super) fn is_incomplete(setup: &EndSetup, selection: &Selection) -> bool {
+    let is_missing = |field: &Field| selection.get(*field).is_none();
+    !setup.needs.is_empty() && setup.needs.iter().all(is_missing)
+}

@@ -1,0 +1,200 @@
+//! Broker URLs as typed on the command line: `SCHEME://[USER[:PASSWORD]@]HOST[:PORT][/PATH]`.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use weida_bridge::adapter::AnyAdapter;
+use weida_bridge::adapter::setup::{BrokerSetup, UrlScheme};
+use zeroize::Zeroizing;
+
+/// A broker's URL without its login. It displays as written in a configuration.
+#[derive(Debug, Clone)]
+pub(in crate::cli) struct BrokerUrl {
+    /// The value of the `protocol` key.
+    pub(in crate::cli) protocol: &'static str,
+    pub(in crate::cli) setup: &'static BrokerSetup,
+    pub(in crate::cli) scheme: UrlScheme,
+    /// The host, without the brackets of an IPv6 address.
+    pub(in crate::cli) host: String,
+    pub(in crate::cli) port: u16,
+    /// Empty, or the path with its leading slash.
+    path: String,
+}
+
+/// The login in a URL, percent-decoded.
+#[derive(Default)]
+pub(in crate::cli) struct Login {
+    pub(in crate::cli) user: Option<String>,
+    pub(in crate::cli) password: Option<Zeroizing<String>>,
+}
+
+/// Why a URL is invalid. No message repeats any part of it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(in crate::cli) enum UrlError {
+    #[error("invalid broker URL: expected {}", url_forms())]
+    Form,
+    #[error("this protocol has no default port: use `{0}`")]
+    NoPort(&'static str),
+    #[error("the port must be a number from 1 to 65535")]
+    Port,
+    #[error("the user name before `@` is empty")]
+    EmptyUser,
+    #[error("the URL of a {0} takes no login")]
+    NoLogin(&'static str),
+}
+
+impl BrokerUrl {
+    pub(in crate::cli) fn parse(text: &str) -> Result<(Self, Login), UrlError> {
+        let (name, rest) = text.trim().split_once("://").ok_or(UrlError::Form)?;
+        let find = |adapter: AnyAdapter| {
+            let setup = adapter.setup?;
+            let scheme = setup.schemes.iter().find(|scheme| scheme.name == name)?;
+            Some((adapter.protocol, setup, *scheme))
+        };
+        let found = crate::registry::adapters().into_iter().find_map(find);
+        let (protocol, setup, scheme) = found.ok_or(UrlError::Form)?;
+        let (login, rest) = match rest.rsplit_once('@') {
+            Some(_) if !setup.has_login => return Err(UrlError::NoLogin(setup.product)),
+            Some((login, rest)) => (Login::parse(login)?, rest),
+            None => (Login::default(), rest),
+        };
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let path = if path == "/" { "" } else { path };
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !port.contains(']') => (host, Some(port)),
+            _ => (authority, None),
+        };
+        let port = match port.map(str::parse) {
+            Some(Ok(port @ 1..)) => port,
+            Some(_) => return Err(UrlError::Port),
+            None => scheme.port.ok_or(UrlError::NoPort(setup.example))?,
+        };
+        let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || ".-_:[]%/".contains(symbol);
+        if host.is_empty() || !rest.chars().all(is_plain) || !(path.is_empty() || setup.has_path) {
+            return Err(UrlError::Form);
+        }
+        let url = Self {
+            protocol,
+            setup,
+            scheme,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            path: path.to_owned(),
+        };
+        Ok((url, login))
+    }
+
+    /// Returns the URL of the adapter's first scheme at this host. `port` replaces the default.
+    pub(in crate::cli) fn at(adapter: &AnyAdapter, host: &str, port: Option<u16>) -> Option<Self> {
+        let setup = adapter.setup?;
+        let scheme = *setup.schemes.first()?;
+        Some(Self {
+            protocol: adapter.protocol,
+            setup,
+            scheme,
+            host: host.to_owned(),
+            port: port.or(scheme.port)?,
+            path: String::new(),
+        })
+    }
+
+    /// Returns whether the host is the machine, or the container, of the client.
+    pub(in crate::cli) fn is_local(&self) -> bool {
+        self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+
+    /// Returns whether both name the same broker, as far as URLs can tell.
+    pub(in crate::cli) fn is_same(&self, other: &Self) -> bool {
+        let is_localhost = |url: &Self| matches!(&*url.host, "localhost" | "127.0.0.1");
+        (self.scheme, self.port, &self.path) == (other.scheme, other.port, &other.path)
+            && (self.host == other.host || is_localhost(self) && is_localhost(other))
+    }
+
+    /// Returns the addresses that the host resolves to.
+    pub(in crate::cli) fn addresses(&self) -> Vec<SocketAddr> {
+        let resolved = std::net::ToSocketAddrs::to_socket_addrs(&(&*self.host, self.port));
+        resolved.map(Iterator::collect).unwrap_or_default()
+    }
+}
+
+impl fmt::Display for BrokerUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "{}://[{}]", self.scheme.written, self.host)?,
+            false => write!(f, "{}://{}", self.scheme.written, self.host)?,
+        }
+        if self.scheme.port != Some(self.port) {
+            write!(f, ":{}", self.port)?;
+        }
+        f.write_str(&self.path)
+    }
+}
+
+impl Login {
+    fn parse(text: &str) -> Result<Self, UrlError> {
+        let (user, password) = match text.split_once(':') {
+            Some((user, password)) => (user, Some(password)),
+            None => (text, None),
+        };
+        if user.is_empty() {
+            return Err(UrlError::EmptyUser);
+        }
+        Ok(Self {
+            user: Some(percent_decode(user)),
+            password: password.map(|password| Zeroizing::new(percent_decode(password))),
+        })
+    }
+}
+
+/// Decodes `%XX`, and keeps any other `%` as it is.
+fn percent_decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
+        let (byte, rest) = match digits.map(|digits| u8::from_str_radix(digits, 16)) {
+            Some(Ok(byte)) => (byte, &part[2..]),
+            _ => (b'%', part),
+        };
+        bytes.push(byte);
+        bytes.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
+}
+
+/// Lists the accepted URLs, for help texts and errors.
+pub(in crate::cli) fn url_forms() -> String {
+    let describe = |setup: &BrokerSetup| {
+        let secure = setup.schemes.iter().find(|scheme| scheme.tls);
+        let secure = secure.map(|scheme| format!("; `{}://` for TLS", scheme.name));
+        format!(
+            "`{}` ({}{})",
+            setup.example,
+            setup.product,
+            secure.unwrap_or_default()
+        )
+    };
+    let adapters = crate::registry::adapters();
+    let setups = adapters.iter().filter_map(|adapter| adapter.setup);
+    setups.map(describe).collect::<Vec<_>>().join(", ")
+}
+
+/// Shortens an invalid URL for display. A password can be anywhere before its last `@`.
+pub(in crate::cli) fn without_login(text: &str) -> String {
+    match text.rsplit_once('@') {
+        Some((_, rest)) => format!("...@{rest}"),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_is_percent_decoded_where_it_is_encoded() {
+        let login = Login::parse("a%40b:100%:%2F%zz%").unwrap();
+        assert_eq!(login.user.as_deref(), Some("a@b"));
+        assert_eq!(login.password.unwrap().as_str(), "100%:/%zz%");
+    }
+}

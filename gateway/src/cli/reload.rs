@@ -1,0 +1,73 @@
+//! `reload`: makes a running gateway read its configuration again.
+
+use clap::Args;
+use serde_json::Value;
+
+use super::asked::{Asked, At, list, plain, report_problem};
+use super::http::Method;
+use super::{Common, INVALID, terminal};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    at: At,
+}
+
+pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+    reload(common, &arguments.at).unwrap_or_else(|code| code)
+}
+
+fn reload(common: &Common, at: &At) -> Result<u8, u8> {
+    let asked = Asked::new(common, at)?;
+    match asked.try_json(Method::Post(""), "/api/v1/reload")? {
+        Ok(result) => Ok(terminal::out(describe(&result))),
+        Err(problem) => {
+            let code = report_problem(&problem);
+            Err(if problem["code"] == "rejected" {
+                INVALID
+            } else {
+                code
+            })
+        }
+    }
+}
+
+/// Formats the response to a reload that was not rejected.
+fn describe(result: &Value) -> String {
+    let generation = result["generation"].as_u64().unwrap_or_default();
+    if result["result"] != "applied" {
+        return format!("no changes; configuration {generation} remains active");
+    }
+    let changes = list(&result["changes"]).iter().map(|change| {
+        let path = plain(&change["path"]);
+        match (&change["before"], &change["after"]) {
+            (Value::Null, after) => format!("\n  {path}: set to {after}"),
+            (before, Value::Null) => format!("\n  {path}: removed (was {before})"),
+            (before, after) if before == after => format!("\n  {path}: changed"),
+            (before, after) => format!("\n  {path}: {before} -> {after}"),
+        }
+    });
+    let changes: String = changes.collect();
+    format!("reloaded; configuration {generation} is active{changes}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_change_gets_a_line() {
+        let result = json!({ "result": "applied", "generation": 2, "changes": [
+            { "path": "a", "before": null, "after": 1 },
+            { "path": "b", "before": "x", "after": null },
+            { "path": "c", "before": 1, "after": 2 },
+        ] });
+        assert_eq!(
+            describe(&result),
+            "reloaded; configuration 2 is active\n  a: set to 1\n  b: removed (was \"x\")\n  \
+             c: 1 -> 2"
+        );
+    }
+}

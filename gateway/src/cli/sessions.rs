@@ -1,0 +1,154 @@
+//! `sessions`: lists and ends the client sessions of a running gateway.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::{Value, json};
+
+use super::asked::{Asked, At, percent_encode, plain};
+use super::http::Method;
+use super::{Common, terminal};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    at: At,
+    /// List only the sessions on this listener.
+    #[arg(long, value_name = "NAME")]
+    listener: Option<String>,
+    /// Output format.
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    format: Format,
+    /// Same as `--format json`.
+    #[arg(long, conflicts_with = "format")]
+    json: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Disconnect a client. The client may connect again.
+    End {
+        /// Session number, as printed by `sessions`.
+        number: u64,
+        /// Also delete the session, with its subscriptions and queued messages.
+        #[arg(long)]
+        purge: bool,
+    },
+}
+
+pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
+    let result = Asked::new(common, &arguments.at).and_then(|asked| match arguments.command {
+        None => list(&asked, arguments),
+        Some(Command::End { number, purge }) => end(&asked, number, purge),
+    });
+    result.unwrap_or_else(|code| code)
+}
+
+fn list(asked: &Asked, arguments: &Arguments) -> Result<u8, u8> {
+    let mut filter = String::new();
+    if let Some(listener) = arguments.listener.as_deref().map(percent_encode) {
+        // Reports a misspelled name, which would otherwise look like a listener without clients.
+        asked.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
+        filter = format!("&listener={listener}");
+    }
+    let sessions = asked.all_pages("/api/v1/sessions", &filter)?;
+    Ok(if arguments.json || arguments.format == Format::Json {
+        terminal::out(json!({ "schema": 1, "sessions": sessions }))
+    } else if sessions.is_empty() {
+        terminal::out("no sessions")
+    } else {
+        terminal::out(table(&sessions))
+    })
+}
+
+fn end(asked: &Asked, number: u64, purge: bool) -> Result<u8, u8> {
+    let query = if purge { "?purge" } else { "" };
+    let result = asked.json(Method::Delete, &format!("/api/v1/sessions/{number}{query}"))?;
+    Ok(terminal::out(match (result["ended"] == 0, purge) {
+        (true, _) => format!("session {number} is not connected"),
+        (false, true) => format!("session {number} deleted"),
+        (false, false) => format!("session {number} disconnected"),
+    }))
+}
+
+fn table(sessions: &[Value]) -> String {
+    let header = [
+        "NUMBER",
+        "LISTENER",
+        "CLIENT ID",
+        "PRINCIPAL",
+        "ADDRESS",
+        "CONNECTED",
+        "SUBSCRIPTIONS",
+        "QUEUED",
+    ];
+    let mut rows = vec![header.map(str::to_owned)];
+    rows.extend(sessions.iter().map(row));
+    let width = |column: usize| {
+        let widths = rows.iter().map(|row| row[column].chars().count());
+        widths.max().unwrap_or_default()
+    };
+    let widths: Vec<_> = (0..header.len()).map(width).collect();
+    let lines = rows.iter().map(|row| {
+        let cells = row.iter().zip(&widths);
+        let line: String = cells
+            .map(|(cell, width)| format!("{cell:width$}  "))
+            .collect();
+        line.trim_end().to_owned()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+fn row(session: &Value) -> [String; 8] {
+    let connected = match (
+        session["connected"] == true,
+        session["for_seconds"].as_u64(),
+    ) {
+        (false, _) => "no".to_owned(),
+        (true, None) => "yes".to_owned(),
+        (true, Some(age)) => humantime::format_duration(Duration::from_secs(age)).to_string(),
+    };
+    [
+        session["number"].to_string(),
+        plain(&session["listener"]),
+        plain(&session["unproved_id"]),
+        plain(&session["principal"]),
+        plain(&session["address"]),
+        connected,
+        session["filters"].to_string(),
+        session["queued"].to_string(),
+    ]
+    .map(|cell| {
+        if cell.is_empty() {
+            "-".to_owned()
+        } else {
+            cell
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_is_aligned_and_has_no_control_characters() {
+        let session = json!({
+            "number": 7, "listener": "devices", "unproved_id": "sensor\u{1b}-1",
+            "principal": "user:ann", "address": null, "connected": false, "filters": 2, "queued": 5,
+        });
+        assert_eq!(
+            table(&[session]),
+            "NUMBER  LISTENER  CLIENT ID  PRINCIPAL  ADDRESS  CONNECTED  SUBSCRIPTIONS  QUEUED\n\
+             7       devices   sensor-1   user:ann   -        no         2              5"
+        );
+    }
+}

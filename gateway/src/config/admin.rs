@@ -1,0 +1,175 @@
+//! `[admin]`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use smart_default::SmartDefault;
+use weida_bridge::config::{
+    Bind, ClientAuth, Diagnostics, FilePath, Secret, Section, ServerTlsConfig,
+};
+
+use super::names::warn_unused;
+use super::{Role, tokens};
+
+const DEFAULT_ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
+const MIN_TOKEN_BYTES: usize = 16;
+const ADD_TOKEN: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` beside this file, \
+    and add `token_file = \"admin.token\"` to `[admin]`";
+
+/// The HTTP server for the dashboard, the admin API, health checks and metrics.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub(super) struct AdminTable {
+    /// The address to listen on. Other than on loopback, it needs a token or `client_ca_file`.
+    #[default(DEFAULT_ADDRESS.to_string())]
+    bind: String,
+    /// The bearer token, or `sha256:` and its digest, or lines of `ROLE:SHA-256` with the roles
+    /// `view`, `operate` and `admin`.
+    token: Option<Secret>,
+    /// Requires the token also for `/metrics`, `/livez` and `/readyz`.
+    metrics_auth: bool,
+    /// Serves the dashboard at `/`.
+    #[default(true)]
+    dashboard: bool,
+    /// A Unix socket with the same API, where the gateway's own user needs no token. The default
+    /// is `admin.sock` in `data_dir`.
+    socket: Option<FilePath>,
+    /// A PEM file with a certificate and its chain, which enables TLS.
+    cert_file: Option<FilePath>,
+    /// A PEM file with the key of that certificate.
+    key_file: Option<FilePath>,
+    /// A PEM file with the authorities of client certificates, which are accepted in place of a
+    /// token.
+    client_ca_file: Option<FilePath>,
+    /// A PEM file with a revocation list for each of those authorities.
+    client_crl_file: Option<FilePath>,
+    /// The role of a client with a certificate.
+    #[default(Role::Admin)]
+    client_role: Role,
+}
+
+/// The settings of `[admin]`.
+#[derive(Debug, Clone)]
+pub struct Admin {
+    /// The address to listen on. Port 0 lets the system choose.
+    pub bind: SocketAddr,
+    /// The contents of the token file. See [`tokens`].
+    pub token: Option<Secret>,
+    /// Whether `/metrics`, `/livez` and `/readyz` need the token.
+    pub metrics_auth: bool,
+    /// Whether the dashboard is served.
+    pub dashboard: bool,
+    /// The Unix socket.
+    pub socket: Option<AdminSocket>,
+    /// The TLS settings of `bind`.
+    pub tls: Option<ServerTlsConfig>,
+    /// The role of a client with a certificate.
+    pub client_role: Role,
+}
+
+impl Admin {
+    /// Returns whether the server asks for client certificates.
+    #[must_use]
+    pub fn knows_certificates(&self) -> bool {
+        self.tls
+            .as_ref()
+            .is_some_and(|tls| tls.client_auth() != ClientAuth::None)
+    }
+}
+
+/// The Unix socket of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdminSocket {
+    /// The socket's path.
+    pub path: PathBuf,
+    /// Whether the configuration names it, so that failing to bind it is fatal.
+    pub required: bool,
+}
+
+pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> Admin {
+    let section = root.section("admin");
+    let table: AdminTable = section.parse(out).unwrap_or_default();
+    let bind = address(&section, out).unwrap_or(DEFAULT_ADDRESS);
+    if !section.has("token") && !section.has("client_ca_file") {
+        if !bind.ip().is_loopback() {
+            let message = "other machines can reach the admin API, but it has no token";
+            out.error("E060", section.value("bind"), message, ADD_TOKEN);
+        }
+        if table.metrics_auth {
+            let message = "`metrics_auth` requires a token, but there is none";
+            out.error("E060", section.value("metrics_auth"), message, ADD_TOKEN);
+        }
+    }
+    if !section.has("client_ca_file") {
+        warn_unused(&section, &["client_role"], "without `client_ca_file`", out);
+    }
+    if let Some(token) = &table.token {
+        check_token(token, &section, out);
+    }
+    Admin {
+        bind,
+        tls: tls(&table, &section, out),
+        token: table.token,
+        metrics_auth: table.metrics_auth,
+        dashboard: table.dashboard,
+        socket: Some(AdminSocket {
+            required: table.socket.is_some(),
+            path: table
+                .socket
+                .map_or_else(|| data_dir.join("admin.sock"), |path| path.to_path_buf()),
+        }),
+        client_role: table.client_role,
+    }
+}
+
+/// Returns `bind` or its default, unless it is invalid.
+pub(super) fn address(section: &Section, out: &mut Diagnostics) -> Option<SocketAddr> {
+    if !section.has("bind") {
+        return Some(DEFAULT_ADDRESS);
+    }
+    Bind::check(&[section.text("bind")?.to_owned()], false, section, out)?.ip()
+}
+
+fn check_token(token: &Secret, section: &Section, out: &mut Diagnostics) {
+    if let Err(line) = tokens(token) {
+        let message = format!("line {line} of the token file is not `ROLE:SHA-256`");
+        let help = "write `view:`, `operate:` or `admin:`, followed by the 64 digits that \
+                    `printf %s TOKEN | sha256sum` prints";
+        out.error("E060", section.key("token"), message, help);
+    } else if token.expose().len() < MIN_TOKEN_BYTES {
+        let message = format!("the token has fewer than {MIN_TOKEN_BYTES} characters");
+        let help = "use a longer one, such as the output of `openssl rand -hex 32`";
+        out.error("E060", section.key("token"), message, help);
+    }
+}
+
+fn tls(table: &AdminTable, section: &Section, out: &mut Diagnostics) -> Option<ServerTlsConfig> {
+    let keys = ["cert_file", "key_file", "client_ca_file", "client_crl_file"];
+    let present = keys.into_iter().find(|key| section.has(key))?;
+    for (key, content) in [
+        ("cert_file", "certificate chain"),
+        ("key_file", "private key"),
+    ] {
+        if !section.has(key) {
+            let help = format!("add `{key}` with the path of the server's {content} in PEM format");
+            out.error(
+                "E009",
+                section.key(key),
+                format!("`{present}` needs `{key}`"),
+                help,
+            );
+        }
+    }
+    let tls = ServerTlsConfig {
+        cert_file: table.cert_file.clone()?,
+        key_file: table.key_file.clone()?,
+        client_ca_file: table.client_ca_file.clone(),
+        client_crl_file: table.client_crl_file.clone(),
+        client_auth: None,
+    };
+    weida_net::check::server_tls(&tls, section, out);
+    Some(tls)
+}

@@ -1,0 +1,297 @@
+//! `[gateway]`, `[identity]` and `[store]`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::config::{
+    Context, Count, Diagnostics, FilePath, GIB, HOUR, IdentitySettings, MIB, SECOND, Section, Size,
+    Time, TrustEntry, YEAR, files,
+};
+use weida_net::check;
+
+use super::names::warn_unused;
+
+/// Settings of the process.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub(super) struct GatewayTable {
+    /// The gateway's name in logs, metrics and default client IDs.
+    #[default("weida-gateway")]
+    name: String,
+    /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`
+    /// if that is set, and otherwise `data` beside the configuration file.
+    data_dir: Option<FilePath>,
+    /// Accepts passwords and tokens that are written in the file, with a warning.
+    allow_inline_secrets: bool,
+    /// How long a shutdown may take to finish the messages in flight.
+    #[default(Time::new(8 * SECOND))]
+    drain_timeout: Time<1, HOUR>,
+    /// How long a shutdown keeps serving while it reports "not ready". Part of `drain_timeout`.
+    #[default(Time::new(0))]
+    drain_delay: Time<0, HOUR>,
+    /// With `strict`, the gateway is ready only while every broker is connected.
+    readiness: Readiness,
+    /// Waits for every broker at startup, and exits if one has not connected within 10 s.
+    strict_start: bool,
+    /// The number of worker threads. 0 means one per core.
+    #[default(Count::new(0))]
+    worker_threads: Count<0, 1024>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum Readiness {
+    #[default]
+    Started,
+    Strict,
+}
+
+/// The settings of `[gateway]`.
+#[derive(Debug, Clone)]
+pub struct Gateway {
+    /// The name in logs and metrics.
+    pub name: Arc<str>,
+    /// The number of worker threads, or 0 for one per core.
+    pub worker_threads: usize,
+    /// The folder for the store and the key.
+    pub data_dir: PathBuf,
+    /// How long a shutdown may take.
+    pub drain_timeout: Duration,
+    /// How long a shutdown keeps serving while it reports "not ready".
+    pub drain_delay: Duration,
+    /// Whether the process exits if a broker is unreachable at startup.
+    pub strict_start: bool,
+    /// Whether the gateway is ready only while every broker is connected.
+    pub strict_readiness: bool,
+}
+
+impl Gateway {
+    /// Returns how long a component may take to finish its messages in a shutdown. Components have
+    /// the second half of the time after `drain_delay`, less up to a second for disconnecting.
+    pub(super) fn component_drain_timeout(&self) -> Duration {
+        let left = self.drain_timeout.saturating_sub(self.drain_delay);
+        left / 2 - Duration::from_secs(1).min(left / 4)
+    }
+}
+
+/// Reads `[gateway]`. Also returns `allow_inline_secrets`.
+pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) -> (Gateway, bool) {
+    let section = root.section("gateway");
+    let table: GatewayTable = section.parse(out).unwrap_or_default();
+    if table.drain_delay.get() >= table.drain_timeout.get() {
+        let message = "`drain_delay` must be shorter than `drain_timeout`, which includes it";
+        let help = "raise `drain_timeout`, and the grace period of your service manager with it";
+        out.error("E041", section.value("drain_delay"), message, help);
+    }
+    if !(1..=64).contains(&table.name.len()) || table.name.contains(char::is_control) {
+        let message = format!("{:?} is not a valid name", table.name);
+        out.error(
+            "E011",
+            section.value("name"),
+            message,
+            "use 1 to 64 printable characters",
+        );
+    }
+    if section.text("data_dir") == Some("") {
+        let help = "write `data_dir = \"data\"`, or remove the key";
+        out.error(
+            "E011",
+            section.value("data_dir"),
+            "`data_dir` is empty",
+            help,
+        );
+    }
+    // systemd separates several state directories with colons.
+    let state_directory = context.variable("STATE_DIRECTORY");
+    let default_folder = state_directory
+        .as_deref()
+        .and_then(|folders| folders.split(':').next());
+    let default_folder = root.resolve_path(default_folder.unwrap_or("data"));
+    let gateway = Gateway {
+        name: table.name.into(),
+        worker_threads: table.worker_threads.get(),
+        data_dir: table
+            .data_dir
+            .map_or(default_folder, |folder| folder.to_path_buf()),
+        drain_timeout: table.drain_timeout.get(),
+        drain_delay: table.drain_delay.get(),
+        strict_start: table.strict_start,
+        strict_readiness: table.readiness == Readiness::Strict,
+    };
+    (gateway, table.allow_inline_secrets)
+}
+
+/// The key by which weida peers know this gateway, and the peers that it trusts.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct IdentityTable {
+    /// The trusted peers, as `sha256:HEX` keys and `ca:FILE` authorities. If the list is empty,
+    /// any key may connect, subject to the ACLs, and the addresses of peers must name their key.
+    trust: Vec<String>,
+    /// A PEM file with the private key. It is created if it does not exist. The default is
+    /// `identity.key` in `data_dir`.
+    key_file: Option<FilePath>,
+    /// A PEM file with a certificate chain for that key. The default is a self-signed certificate.
+    cert_file: Option<FilePath>,
+}
+
+pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> IdentitySettings {
+    let section = root.section("identity");
+    let table: IdentityTable = section.parse(out).unwrap_or_default();
+    let key_file = table
+        .key_file
+        .map_or_else(|| data_dir.join("identity.key"), |file| file.to_path_buf());
+    let key_location = section.value("key_file");
+    files::check_private(&key_file, &key_location, out);
+    if let Some(chain) = &table.cert_file {
+        check::key_pair(
+            chain,
+            section.value("cert_file"),
+            &key_file,
+            key_location,
+            out,
+        );
+    }
+    let mut trust = Vec::new();
+    for (index, entry) in table.trust.iter().enumerate() {
+        let location = section.item("trust", index);
+        if let Some(file) = entry.strip_prefix("ca:") {
+            let file = section.resolve_path(file);
+            check::certificates(&file, location, out);
+            trust.push(TrustEntry::Anchors(file));
+        } else if let Ok(fingerprint) = entry.parse() {
+            trust.push(TrustEntry::Pin(fingerprint));
+        } else {
+            let help =
+                "write `sha256:` and 64 hexadecimal digits, or `ca:` and the path of a PEM file";
+            out.error(
+                "E080",
+                location,
+                format!("{entry:?} is not a key or an authority"),
+                help,
+            );
+        }
+    }
+    IdentitySettings {
+        key_file,
+        cert_file: table.cert_file.map(|file| file.to_path_buf()),
+        trust,
+    }
+}
+
+/// The store for spooled messages, dead letters, sessions and retained messages.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub(super) struct StoreTable {
+    /// The most data in the store. When it is full, senders wait.
+    #[default(Size::new(2 * GIB))]
+    max_bytes: Size<MIB, { 1024 * GIB }>,
+    /// The free disk space below which the store stops growing.
+    #[default(Size::new(512 * MIB))]
+    min_free_disk: Size<0, { 1024 * GIB }>,
+    /// How long routes keep delivered messages for `routes replay`. Fan-out routes keep none.
+    #[default(Time::new(0))]
+    replay_window: Time<0, YEAR>,
+    /// `redb` is one file. `memory` is lost when the process exits. `fjall` is a folder for high
+    /// write rates, and needs a build with the feature `store-fjall`.
+    engine: EngineName,
+    /// The file or folder, relative to `data_dir`. The default is `store.redb` or `store.fjall`.
+    path: Option<String>,
+    /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
+    /// failure can destroy the store.
+    sync: SyncMode,
+    /// How long a write may wait for others to share its sync.
+    #[default(Time::new(4))]
+    group_max_delay: Time<0, SECOND>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum EngineName {
+    #[default]
+    Redb,
+    Memory,
+    Fjall,
+}
+
+/// The settings of `[store]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreSettings {
+    /// The storage engine.
+    pub engine: Engine,
+    /// The engine's file or folder.
+    pub path: PathBuf,
+    /// When writes are synced to disk.
+    pub sync: SyncMode,
+    /// How long a write may wait for others to share its sync.
+    pub group_max_delay: Duration,
+    /// The limit on the total size of keys and values.
+    pub max_bytes: u64,
+    /// The free disk space below which writes that grow the store fail.
+    pub min_free_disk: u64,
+    /// How long routes keep delivered messages.
+    pub replay_window: Duration,
+}
+
+/// A storage engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Engine {
+    /// Memory, which is lost when the process exits.
+    Memory,
+    /// A redb file.
+    Redb,
+    /// A fjall folder.
+    #[cfg(any(test, feature = "store-fjall"))]
+    Fjall,
+}
+
+/// When the store syncs writes to disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum SyncMode {
+    /// Once for all concurrent writes.
+    #[default]
+    Group,
+    /// After each write.
+    Each,
+    /// Never.
+    Off,
+}
+
+pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> StoreSettings {
+    let section = root.section("store");
+    let table: StoreTable = section.parse(out).unwrap_or_default();
+    let (engine, default_path) = match table.engine {
+        EngineName::Redb => (Engine::Redb, "store.redb"),
+        EngineName::Memory => {
+            warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
+            (Engine::Memory, "store.redb")
+        }
+        #[cfg(feature = "store-fjall")]
+        EngineName::Fjall => (Engine::Fjall, "store.fjall"),
+        #[cfg(not(feature = "store-fjall"))]
+        EngineName::Fjall => {
+            let help = "use `engine = \"redb\"`, or build with `--features store-fjall`";
+            out.error(
+                "E004",
+                section.value("engine"),
+                "this build does not include fjall",
+                help,
+            );
+            (Engine::Redb, "store.redb")
+        }
+    };
+    StoreSettings {
+        engine,
+        path: data_dir.join(table.path.as_deref().unwrap_or(default_path)),
+        sync: table.sync,
+        group_max_delay: table.group_max_delay.get(),
+        max_bytes: table.max_bytes.as_u64(),
+        min_free_disk: table.min_free_disk.as_u64(),
+        replay_window: table.replay_window.get(),
+    }
+}

@@ -1,0 +1,293 @@
+//! Finds cycles in the route graph.
+//!
+//! A route follows another if it may read what the other writes. Cycles through a broker are
+//! normal for a two-way bridge, and loop detection cuts them at run time.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use weida_bridge::Space;
+use weida_bridge::adapter::GraphNode;
+use weida_bridge::config::Diagnostics;
+
+use super::RouteConfig;
+
+/// One level of a topic pattern.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Level {
+    Literal(String),
+    Any,
+    Rest,
+}
+
+type TopicPattern = Vec<Level>;
+
+struct Edge<'a> {
+    route: &'a RouteConfig,
+    /// The route whose source this one reads: itself, unless it carries dead letters.
+    origin: &'a RouteConfig,
+    reads: Vec<TopicPattern>,
+    writes: Vec<TopicPattern>,
+}
+
+/// Sets `is_two_way` of every route that has a counterpart in the opposite direction.
+pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
+    let mut links: Vec<(GraphNode, GraphNode)> = Vec::new();
+    for route in routes.iter() {
+        let link = (route.source.node.clone(), route.sink.node.clone());
+        if !links.contains(&link) {
+            links.push(link);
+        }
+    }
+    for route in routes {
+        if links
+            .iter()
+            .any(|(from, to)| from.is(&route.sink.node) && to.is(&route.source.node))
+        {
+            Arc::make_mut(&mut route.spec).is_two_way = true;
+        }
+    }
+}
+
+/// Reports cycles, and echoes that loop detection could not recognise.
+pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
+    let routes_in_scope = routes.iter().filter(|route| !route.options.allow_cycle);
+    let edges: Vec<Edge<'_>> = routes_in_scope
+        .map(|route| Edge::new(route, routes))
+        .collect();
+    let mut successors = Vec::new();
+    for writer in &edges {
+        let mut readers = edges
+            .iter()
+            .enumerate()
+            .filter(|(_, reader)| writer.may_feed(reader));
+        if let Some(reason) = writer.route.sink.loop_marks.reason()
+            && let Some((_, reader)) = readers.clone().next()
+        {
+            let reader = &reader.route.route.id;
+            let message = format!(
+                "messages of this route would come back through route `{reader}`: {reason}"
+            );
+            let help = "give the destination a topic prefix that the other route does not read";
+            out.error("E039", writer.route.section.location(), message, help);
+        }
+        let certain = readers.by_ref().filter(|(_, reader)| writer.feeds(reader));
+        successors.push(certain.map(|(index, _)| index).collect::<Vec<_>>());
+    }
+    for cycle in find_cycles(&successors) {
+        let names = cycle
+            .iter()
+            .chain(&cycle[..1])
+            .map(|index| edges[*index].route.route.id.as_str());
+        let message = format!(
+            "these routes form a cycle: {}",
+            names.collect::<Vec<_>>().join(" -> ")
+        );
+        let help = "change a topic so that the routes do not read each other's messages, or add `allow_cycle = true` to one of them";
+        let last = cycle.iter().max().map_or(0, |index| *index);
+        out.error("E039", edges[last].route.section.location(), message, help);
+    }
+}
+
+/// Returns cycles that share no route, each as the shortest path from its first route back to it.
+fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
+    let mut cycles: Vec<Vec<usize>> = Vec::new();
+    let mut is_done = vec![false; successors.len()];
+    for start in 0..successors.len() {
+        if is_done[start] {
+            continue;
+        }
+        let mut previous = HashMap::new();
+        let mut queue = VecDeque::from([start]);
+        while let Some(current) = queue.pop_front() {
+            if successors[current].contains(&start) {
+                let path = std::iter::successors(Some(current), |step| previous.get(step).copied());
+                let mut cycle: Vec<usize> = path.collect();
+                cycle.reverse();
+                cycle.iter().for_each(|step| is_done[*step] = true);
+                cycles.push(cycle);
+                break;
+            }
+            for &next in successors[current].iter().filter(|next| !is_done[**next]) {
+                previous.entry(next).or_insert_with(|| {
+                    queue.push_back(next);
+                    current
+                });
+            }
+        }
+        is_done[start] = true;
+    }
+    cycles
+}
+
+impl<'a> Edge<'a> {
+    fn new(route: &'a RouteConfig, routes: &'a [RouteConfig]) -> Self {
+        let of = route.dead_letters_of.as_ref();
+        let origin = of.and_then(|of| routes.iter().find(|other| other.route.id == *of));
+        let origin = origin.unwrap_or(route);
+        let source = &origin.source;
+        let mut reads: Vec<_> = source
+            .filters
+            .iter()
+            .map(|filter| parse_filter(filter, source.syntax))
+            .collect();
+        if reads.is_empty() {
+            reads.push(vec![Level::Rest]);
+        }
+        let template = route.sink.template.as_deref().unwrap_or("{topic}");
+        let writes = reads
+            .iter()
+            .map(|read| render(template, read, route.sink.syntax))
+            .collect();
+        Self {
+            route,
+            origin,
+            reads,
+            writes,
+        }
+    }
+
+    fn may_feed(&self, reader: &Self) -> bool {
+        let is_read =
+            |written: &TopicPattern| reader.reads.iter().any(|read| overlap(written, read));
+        self.route.sink.node.is(&reader.origin.source.node) && self.writes.iter().any(is_read)
+    }
+
+    /// Returns whether a cycle through this step is an error, given that it [may exist](Self::may_feed).
+    fn feeds(&self, reader: &Self) -> bool {
+        let (sink, source) = (&self.route.sink, &reader.origin.source);
+        if !matches!(sink.node, GraphNode::Broker(_)) {
+            return true;
+        }
+        let from = reader.route.from.as_ref().filter(|_| sink.rejects_cycles);
+        let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
+        let is_fixed = self.route.route.topic.is_static() || sink.fixed_destination;
+        let is_by_name = sink.namespace.as_deref() == Some("");
+        subscriptions
+            .into_iter()
+            .flat_map(|found| found.filters)
+            .any(|filter| {
+                let read = parse_filter(&filter, source.syntax);
+                // A topic that happens to be the name of a queue is no cycle of the configuration.
+                (is_fixed || !is_by_name)
+                    && self.writes.iter().any(|written| intersect(written, &read))
+            })
+    }
+}
+
+fn literal(text: &str, syntax: &Space) -> Level {
+    let mut decoded = String::new();
+    syntax.decode(text, &mut decoded);
+    Level::Literal(decoded)
+}
+
+/// Parses a filter. Literal levels are decoded, so that patterns of different syntaxes compare.
+fn parse_filter(filter: &str, syntax: &Space) -> TopicPattern {
+    let [one, rest] = syntax.wildcards();
+    let level = |text| match Some(text) {
+        wildcard if wildcard == rest => Level::Rest,
+        wildcard if wildcard == one => Level::Any,
+        _ => literal(text, syntax),
+    };
+    syntax.split(filter).map(level).collect()
+}
+
+/// Returns a pattern that covers everything that `template` makes of topics that match `read`.
+fn render(template: &str, read: &[Level], syntax: &Space) -> TopicPattern {
+    let mut levels = Vec::new();
+    for segment in template.split(syntax.separator()) {
+        match segment {
+            "{topic}" => levels.extend(read.iter().cloned()),
+            "{rest}" => levels.push(Level::Rest),
+            text if text.contains('{') => levels.push(Level::Any),
+            text => levels.push(literal(text, syntax)),
+        }
+    }
+    if let Some(index) = levels.iter().position(|level| *level == Level::Rest) {
+        levels.truncate(index + 1);
+    }
+    levels
+}
+
+/// Returns whether a topic matches both patterns. A leading wildcard does not match `$`.
+fn overlap(one: &[Level], other: &[Level]) -> bool {
+    let hides = |system: &[Level], wildcard: &[Level]| {
+        matches!(system.first(), Some(Level::Literal(text)) if text.starts_with('$'))
+            && matches!(wildcard.first(), Some(Level::Any | Level::Rest))
+    };
+    !hides(one, other) && !hides(other, one) && intersect(one, other)
+}
+
+fn intersect(one: &[Level], other: &[Level]) -> bool {
+    match (one, other) {
+        ([Level::Rest, ..], _) | (_, [Level::Rest, ..]) | ([], []) => true,
+        ([], _) | (_, []) => false,
+        ([Level::Literal(a), one @ ..], [Level::Literal(b), other @ ..]) => {
+            a == b && intersect(one, other)
+        }
+        ([_, one @ ..], [_, other @ ..]) => intersect(one, other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::WEIDA;
+
+    use super::*;
+
+    const SLASHES: Space = Space::new('/').one("+").rest("#");
+
+    fn pattern(filter: &str) -> TopicPattern {
+        parse_filter(filter, &SLASHES)
+    }
+
+    #[test]
+    fn overlap_is_symmetric_and_exact() {
+        for (one, other, expected) in [
+            ("#", "a/b", true),
+            ("a/#", "a", true),
+            ("a/#", "b/#", false),
+            ("+/b", "a/+", true),
+            ("a/+", "a", false),
+            ("a/+/c", "a/b/d", false),
+            ("#", "$SYS/x", false),
+            ("$SYS/#", "$SYS/x", true),
+        ] {
+            assert_eq!(
+                overlap(&pattern(one), &pattern(other)),
+                expected,
+                "{one} {other}"
+            );
+            assert_eq!(
+                overlap(&pattern(other), &pattern(one)),
+                expected,
+                "{other} {one}"
+            );
+        }
+        assert!(overlap(
+            &pattern("v1.0/x"),
+            &parse_filter("v1%2E0.x", &WEIDA)
+        ));
+    }
+
+    #[test]
+    fn dense_graph_is_searched_without_enumerating_its_paths() {
+        let next_layer = |route: usize| (route / 40 + 1) * 40..((route / 40 + 2) * 40).min(400);
+        let mut successors: Vec<Vec<usize>> =
+            (0..400).map(|route| next_layer(route).collect()).collect();
+        assert!(find_cycles(&successors).is_empty());
+        successors[85].push(3);
+        assert_eq!(find_cycles(&successors), [[3, 40, 85]]);
+    }
+
+    #[test]
+    fn template_covers_what_its_source_reads() {
+        let read = parse_filter("plant.*.#", &WEIDA);
+        assert_eq!(render("{topic}", &read, &SLASHES), read);
+        assert_eq!(
+            render("out/{1}/{rest}", &read, &SLASHES),
+            pattern("out/+/#")
+        );
+        assert_eq!(render("out/x{1}y", &read, &SLASHES), pattern("out/+"));
+    }
+}

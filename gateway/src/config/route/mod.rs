@@ -1,0 +1,318 @@
+//! `[[route]]`: two ends, and the guarantee and defaults that follow from their capabilities.
+
+mod cycles;
+mod derive;
+mod ends;
+mod guarantee;
+mod table;
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use weida_bridge::adapter::{
+    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, NativeDeadLetters,
+    RouteEnd, RouteSpec, Streaming,
+};
+use weida_bridge::config::{Diagnostics, Section};
+use weida_bridge::engine::{
+    BreakerSettings, DedupSettings, Ordering, Overflow, Rate, RequestSettings, RouteSettings,
+};
+use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
+
+pub use self::table::{
+    Buffer, CircuitBreaker, Condition, DeadLetterDestination, DeadLetterOptions, DeadLetterTo,
+    Dedup, EndTarget, HeaderChanges, RateLimit, Retry, RouteOptions, WhenFull,
+};
+
+/// The suffix of the route that carries another route's dead letters.
+pub const DEAD_SUFFIX: &str = ".dead";
+
+/// What routes can refer to.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scope<'a> {
+    /// The whole document, with current names for its top-level tables.
+    pub(super) root: &'a Section,
+    pub(super) adapters: &'a [AnyAdapter],
+    /// The brokers and listeners that could be read.
+    pub(super) instances: &'a [AnyInstance],
+    pub(super) settings: &'a GatewaySettings,
+}
+
+/// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
+/// Routes that carry dead letters come last.
+pub(super) fn load(
+    scope: Scope<'_>,
+    out: &mut Diagnostics,
+) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
+    let mut loader = derive::Loader::new(scope);
+    let sections = scope.root.sections("route");
+    let routes = sections
+        .iter()
+        .filter_map(|section| loader.route(section, out));
+    let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|route| route.options.enabled);
+    let carriers = routes
+        .iter()
+        .filter_map(|route| loader.dead_letter_route(route, out));
+    routes.extend(carriers.collect::<Vec<_>>());
+    for route in &disabled {
+        loader.dead_letter_route(route, out);
+    }
+    cycles::mark_two_way(&mut routes);
+    cycles::check(&routes, out);
+    (routes, disabled)
+}
+
+/// A checked route. It dereferences to the part that adapters see.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RouteConfig {
+    /// The part that adapters see.
+    pub spec: Arc<RouteSpec>,
+    /// The source, or `None` if the route carries dead letters.
+    pub from: Option<AnyEnd>,
+    /// The route whose dead letters this one carries.
+    pub dead_letters_of: Option<RouteId>,
+    /// The destination.
+    pub to: AnyEnd,
+    /// The keys as written, with the defaults that do not depend on the ends.
+    pub options: RouteOptions,
+    /// Why the ends cannot provide at-least-once, if they cannot.
+    pub delivery_limit: Option<&'static str>,
+    /// Where undeliverable messages go.
+    pub dead_letter_to: DeadLetterTo,
+    /// The limits of the dead-letter queue.
+    pub dead_letter_bounds: DeadLetterBounds,
+    /// The template of the ordering key.
+    pub ordering_key: Option<Template>,
+}
+
+/// The limits of one route's dead-letter queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeadLetterBounds {
+    /// The most dead letters.
+    pub max_messages: usize,
+    /// Their total payload in bytes.
+    pub max_bytes: u64,
+    /// What happens at either limit.
+    pub on_full: DeadLetterOverflow,
+}
+
+impl DeadLetterBounds {
+    fn new(options: &DeadLetterOptions, on_full: DeadLetterOverflow) -> Self {
+        Self {
+            max_messages: options.max_messages.get(),
+            max_bytes: options.max_bytes.as_u64(),
+            on_full: match options.on_full {
+                Some(WhenFull::Block) => DeadLetterOverflow::Block,
+                Some(WhenFull::DropOldest) => DeadLetterOverflow::DropOldest,
+                None => on_full,
+            },
+        }
+    }
+}
+
+impl Default for DeadLetterBounds {
+    fn default() -> Self {
+        Self::new(&DeadLetterOptions::default(), DeadLetterOverflow::Block)
+    }
+}
+
+impl Deref for RouteConfig {
+    type Target = RouteSpec;
+
+    fn deref(&self) -> &RouteSpec {
+        &self.spec
+    }
+}
+
+impl RouteConfig {
+    /// Returns the ends that adapters serve.
+    pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {
+        let ends = self.from.iter().chain([&self.to]);
+        ends.map(|end| RouteEnd {
+            end,
+            spec: &self.spec,
+            enabled: self.options.enabled,
+        })
+    }
+
+    /// Returns the route's table as JSON, with current key names.
+    #[must_use]
+    pub fn definition(&self) -> serde_json::Value {
+        let mut definition = match &self.dead_letters_of {
+            Some(of) => serde_json::json!({
+                "name": self.route.id.as_str(),
+                "from": { "dead_letters_of": of.as_str() },
+            }),
+            None => self.section.to_json(),
+        };
+        if let Some(from) = &self.from {
+            definition["from"] = from.section.to_json();
+        }
+        definition["to"] = self.to.section.to_json();
+        definition
+    }
+
+    /// Returns whether the source subscribes to `topic`.
+    #[must_use]
+    pub fn reads(&self, topic: &str) -> bool {
+        let source = &self.source;
+        let matches = |filter: &String| source.syntax.subscribes(filter, topic);
+        let starts = |prefix: &String| topic.starts_with(prefix);
+        (source.filters.is_empty() || source.filters.iter().any(matches))
+            && (source.prefixes.is_empty() || source.prefixes.iter().any(starts))
+    }
+
+    /// Returns whether the source is a weida peer.
+    #[must_use]
+    pub fn is_from_peer(&self) -> bool {
+        self.from
+            .as_ref()
+            .is_some_and(|from| from.adapter.end_key.is_some())
+    }
+
+    /// Returns whether the destination is a weida peer.
+    #[must_use]
+    pub fn is_to_peer(&self) -> bool {
+        self.to.adapter.end_key.is_some()
+    }
+
+    /// Returns the route's direction relative to weida peers, for the admin API.
+    #[must_use]
+    pub fn direction(&self) -> &'static str {
+        match (self.is_from_peer(), self.is_to_peer()) {
+            (true, _) => "egress",
+            (false, true) => "ingress",
+            (false, false) => "across",
+        }
+    }
+
+    /// Returns the pattern of the weida end, or else the one that corresponds to the source.
+    #[must_use]
+    pub fn pattern(&self) -> Pattern {
+        match (self.is_from_peer(), self.route.is_request) {
+            (true, true) => Pattern::Reply,
+            (true, false) if self.source.fan_out => Pattern::Subscribe,
+            (true, false) => Pattern::Pull,
+            (false, true) => Pattern::Request,
+            (false, false) if self.sink.immediate => Pattern::Publish,
+            (false, false) => Pattern::Push,
+        }
+    }
+
+    /// Returns the payload bytes that may wait in memory, including those on their way to disk.
+    #[must_use]
+    pub fn waiting_bytes(&self) -> u64 {
+        let copies = 1 + u64::from(self.overflow == Overflow::Spill);
+        (self.buffer.1 as u64).saturating_mul(copies)
+    }
+
+    /// Returns the engine's settings, except those that depend on the store and on other routes.
+    #[must_use]
+    pub fn settings(&self) -> RouteSettings {
+        let (route, options) = (&self.route, &self.options);
+        let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
+        let idempotent = self.idempotent && !at_most_once;
+        let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
+        let limits_attempts =
+            attempt_timeout.is_some() || self.sink.limits_attempts && !self.source.slow_peers;
+        let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
+        let source_keeps = self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
+        // Such a broker would discard a rejected message, so it stays in its queue instead.
+        let must_block = self.overflow == Overflow::Reject
+            && self.source.native_dead_letters != NativeDeadLetters::No
+            && !route.is_request;
+        let rate = options.rate_limit.filter(|rate| rate.per_second.get() > 0);
+        RouteSettings {
+            requests: route
+                .timeout
+                .filter(|_| route.is_request)
+                .map(|timeout| RequestSettings {
+                    timeout,
+                    idempotent,
+                    attempt_timeout: (idempotent && limits_attempts).then_some(attempt_timeout),
+                }),
+            at_most_once,
+            keeps_until_sent: !at_most_once || source_keeps && !self.accepts_loss,
+            buffer_messages: self.buffer.0,
+            buffer_bytes: self.buffer.1,
+            max_in_flight: match route.is_request {
+                true => self.max_in_flight.min(self.max_pending_replies),
+                false => self.max_in_flight,
+            },
+            overflow: if must_block {
+                Overflow::Block
+            } else {
+                self.overflow
+            },
+            store_first: self.is_acked_by_store(),
+            fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
+            ordering: self.ordering,
+            timeout: route.timeout.filter(|_| !route.is_request),
+            silent_after: attempt_timeout,
+            backoff: (
+                options.retry.backoff_min.get(),
+                options.retry.backoff_max.get(),
+            ),
+            on_unroutable: self.on_unroutable,
+            dead_letter: self.dead_letter,
+            refuse_when_dead_letters_full: self.dead_letter_bounds.on_full
+                == DeadLetterOverflow::Refuse,
+            max_attempts: options.dead_letter.max_attempts.as_u32(),
+            rate: rate.map(|rate| {
+                let per_second = rate.per_second.as_u32();
+                let burst = rate
+                    .burst
+                    .map(|burst| burst.as_u32())
+                    .filter(|burst| *burst > 0);
+                let burst = burst.unwrap_or_else(|| (per_second / 10).max(1));
+                Rate { per_second, burst }
+            }),
+            breaker: options.circuit_breaker.map(|breaker| BreakerSettings {
+                failures: breaker.failures.as_u32(),
+                open_for: breaker.open_for.get(),
+                probes: breaker.probes.as_u32(),
+            }),
+            dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
+                window: dedup.window.get(),
+                entries: dedup.entries.get(),
+                header: dedup.header.as_str().into(),
+            }),
+            streaming: self.streaming(),
+            ..RouteSettings::default()
+        }
+    }
+
+    /// Returns the size above which bodies are streamed and how many at once, unless an end or a
+    /// setting needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.
+    fn streaming(&self) -> Option<(usize, usize)> {
+        /// An unread body occupies one of the sixteen stream windows of its weida connection.
+        const MAX_BODIES: usize = 8;
+
+        let ((Streaming::Above(above), Streaming::Supported)
+        | (Streaming::Supported, Streaming::Above(above))) =
+            (self.source.streaming, self.sink.streaming)
+        else {
+            return None;
+        };
+        let options = &self.options;
+        let stores = self.overflow == Overflow::Spill
+            || !matches!(
+                self.dead_letter_to,
+                DeadLetterTo::Store | DeadLetterTo::Discard
+            );
+        // Other messages would wait for the slow sender of a body.
+        let serializes = self.ordering != Ordering::None
+            || options.dedup.is_some()
+            || options.circuit_breaker.is_some();
+        let measures = options
+            .conditions
+            .iter()
+            .any(|condition| condition.max_payload.is_some());
+        let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
+        let streams = is_one_to_one
+            && above < self.route.max_message_bytes
+            && !(stores || serializes || measures);
+        // Half of the window stays free for whole messages.
+        streams.then_some((above, MAX_BODIES.min(self.max_in_flight / 2)))
+    }
+}

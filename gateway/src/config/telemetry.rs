@@ -1,0 +1,279 @@
+//! `[telemetry]`: the log, the audit log and the trace collector.
+
+use std::path::{Path, PathBuf};
+
+use hyper::Uri;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, ParseError};
+use weida_bridge::config::{Count, Diagnostics, FilePath, GIB, KIB, MIB, Ratio, Section, Size};
+
+use super::names::warn_unused;
+
+/// The default of `telemetry.log.rate_limit_per_site`.
+pub const LINES_PER_SECOND: u32 = 10;
+
+/// Logs and traces.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct TelemetryTable {
+    /// The log, which is written to standard error.
+    log: LogTable,
+    /// The audit log of changes and rejected requests. Each JSON line has the SHA-256 of the line
+    /// before it.
+    audit: AuditTable,
+    /// The OpenTelemetry collector for spans. Trace context is forwarded even without one.
+    otlp: OtlpTable,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+struct LogTable {
+    /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,weida_gateway=debug`.
+    #[default("info")]
+    level: String,
+    /// The format of each line.
+    format: LogFormat,
+    /// The most lines from one log statement, with a burst of ten seconds.
+    #[default(format!("{LINES_PER_SECOND}/s"))]
+    rate_limit_per_site: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+struct AuditTable {
+    /// The file, relative to `data_dir`, or `stderr` to write to the log.
+    #[default("audit.jsonl")]
+    file: String,
+    /// The size at which the file is rotated.
+    #[default(Size::new(64 * MIB))]
+    rotate_bytes: Size<KIB, { 1024 * GIB }>,
+    /// The number of rotated files to keep.
+    #[default(Count::new(8))]
+    keep: Count<0, 1000>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+struct OtlpTable {
+    /// `http://HOST:PORT` or `https://HOST:PORT`. If it is empty, no spans are recorded.
+    endpoint: String,
+    /// The transport. Collectors usually serve `grpc` on port 4317 and `http/protobuf` on 4318.
+    protocol: OtlpProtocol,
+    /// The share of messages without a trace for which the gateway starts one.
+    sample_ratio: Ratio,
+    /// A PEM file with the authorities to trust. The default is the system's.
+    ca_file: Option<FilePath>,
+}
+
+/// The settings of `[telemetry]`, except the audit log.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Telemetry {
+    /// The format of log lines.
+    pub format: LogFormat,
+    /// The log filter. See [`parse_log_filter`].
+    pub level: String,
+    /// The most lines per second from one log statement.
+    pub lines_per_second: u32,
+    /// The collector for spans, if any.
+    pub otlp: Option<Otlp>,
+}
+
+/// The format of log lines.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum LogFormat {
+    /// Plain text.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// An OpenTelemetry collector.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Otlp {
+    /// Its `http` or `https` URL.
+    pub endpoint: Uri,
+    /// Its transport.
+    pub protocol: OtlpProtocol,
+    /// The share of messages without a trace for which the gateway starts one, from 0 to 1.
+    pub sample_ratio: f64,
+    /// The authorities to trust, or `None` for the system's.
+    pub ca_file: Option<FilePath>,
+}
+
+/// A transport of OTLP.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum OtlpProtocol {
+    /// gRPC.
+    #[default]
+    #[serde(rename = "grpc")]
+    Grpc,
+    /// Protocol Buffers over HTTP.
+    #[serde(rename = "http/protobuf")]
+    HttpProtobuf,
+}
+
+/// The settings of `[telemetry.audit]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuditSettings {
+    /// Where lines are written.
+    pub to: AuditTo,
+    /// The size at which the file is rotated.
+    pub rotate_bytes: u64,
+    /// The number of rotated files to keep.
+    pub keep: usize,
+}
+
+/// The destination of the audit log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AuditTo {
+    /// A file.
+    File(PathBuf),
+    /// The log, with the code `AUD001`.
+    Stderr,
+}
+
+/// The reason why a string is not a log filter.
+#[derive(Debug, thiserror::Error)]
+pub enum FilterError {
+    /// A bare word is not a level.
+    #[error("{0:?} is not one of error, warn, info, debug, trace, off")]
+    Level(String),
+    /// A directive is not of the form `target=level`.
+    #[error(transparent)]
+    Form(#[from] ParseError),
+}
+
+/// Parses a level such as `info`, or a filter such as `info,weida_gateway=debug`.
+///
+/// # Errors
+///
+/// Fails if a bare word is not a level, which `tracing` would take for the name of a target.
+pub fn parse_log_filter(text: &str) -> Result<EnvFilter, FilterError> {
+    for word in text.split(',').map(str::trim) {
+        if !word.contains(['=', '[']) && word.parse::<LevelFilter>().is_err() {
+            return Err(FilterError::Level(word.to_owned()));
+        }
+    }
+    Ok(EnvFilter::builder().parse(text)?)
+}
+
+pub(super) fn read(
+    root: &Section,
+    data_dir: &Path,
+    out: &mut Diagnostics,
+) -> (Telemetry, AuditSettings) {
+    let section = root.section("telemetry");
+    let TelemetryTable { log, audit, otlp } = section.parse(out).unwrap_or_default();
+    if let Err(error) = parse_log_filter(&log.level) {
+        let help = "write `level = \"info\"`, or a filter such as `\"info,weida_gateway=debug\"`";
+        out.error(
+            "E008",
+            section.value("log.level"),
+            format!("invalid log level: {error}"),
+            help,
+        );
+    }
+    let rate = log
+        .rate_limit_per_site
+        .strip_suffix("/s")
+        .and_then(|lines| lines.parse().ok());
+    let lines_per_second = rate.filter(|lines| *lines > 0).unwrap_or_else(|| {
+        let message = format!("{:?} is not a rate", log.rate_limit_per_site);
+        let help = "write at least one line per second, as in `rate_limit_per_site = \"10/s\"`";
+        out.error(
+            "E008",
+            section.value("log.rate_limit_per_site"),
+            message,
+            help,
+        );
+        LINES_PER_SECOND
+    });
+    let to = if audit.file == "stderr" {
+        warn_unused(
+            &section.section("audit"),
+            &["rotate_bytes", "keep"],
+            "on `stderr`",
+            out,
+        );
+        AuditTo::Stderr
+    } else {
+        AuditTo::File(data_dir.join(audit.file))
+    };
+    let otlp = collector(&otlp, &section.section("otlp"), out);
+    (
+        Telemetry {
+            format: log.format,
+            level: log.level,
+            lines_per_second,
+            otlp,
+        },
+        AuditSettings {
+            to,
+            rotate_bytes: audit.rotate_bytes.as_u64(),
+            keep: audit.keep.get(),
+        },
+    )
+}
+
+fn collector(table: &OtlpTable, section: &Section, out: &mut Diagnostics) -> Option<Otlp> {
+    if !section.has("endpoint") {
+        warn_unused(
+            section,
+            &["protocol", "sample_ratio", "ca_file"],
+            "without `endpoint`",
+            out,
+        );
+    }
+    if table.endpoint.is_empty() {
+        return None;
+    }
+    let Some(endpoint) = table.endpoint.parse().ok().filter(is_collector_url) else {
+        let help = "write `http://HOST:PORT` or `https://HOST:PORT`, without a login or a query";
+        out.error(
+            "E008",
+            section.value("endpoint"),
+            "`endpoint` is not a collector's URL",
+            help,
+        );
+        return None;
+    };
+    if table.ca_file.is_some() && endpoint.scheme_str() != Some("https") {
+        let help = "start `endpoint` with `https://`, or remove `ca_file`";
+        out.error(
+            "E008",
+            section.value("ca_file"),
+            "`ca_file` has no effect without TLS",
+            help,
+        );
+        return None;
+    }
+    if let Some(file) = &table.ca_file {
+        weida_net::check::certificates(file, section.value("ca_file"), out);
+    }
+    Some(Otlp {
+        endpoint,
+        protocol: table.protocol,
+        sample_ratio: table.sample_ratio.get(),
+        ca_file: table.ca_file.clone(),
+    })
+}
+
+fn is_collector_url(url: &Uri) -> bool {
+    let host = url.host().unwrap_or_default();
+    let port = url
+        .port_u16()
+        .map(|port| format!(":{port}"))
+        .unwrap_or_default();
+    matches!(url.scheme_str(), Some("http" | "https"))
+        && !host.is_empty()
+        // This excludes a login and an invalid port.
+        && url.authority().is_some_and(|authority| *authority == format!("{host}{port}"))
+        && url.query().is_none()
+}

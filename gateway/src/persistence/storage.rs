@@ -1,0 +1,181 @@
+//! The engine's [`RouteStore`] on the gateway's store.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::time::Instant;
+use weida_bridge::engine::{
+    DeadLetter, Ends, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+};
+use weida_bridge::{BoxFuture, Envelope, GivenUp, Outcome};
+
+use super::history::History;
+use super::letters::Letters;
+use super::row::MessageRow;
+use super::shelf::Shelf;
+use super::spool::Spool;
+use crate::config::DeadLetterBounds;
+
+/// The spool, dead letters and history of one route.
+#[derive(Debug)]
+pub(crate) struct RouteStorage {
+    pub(super) shelf: Arc<Shelf>,
+    /// `None` on a request route.
+    pub(super) spool: Option<Arc<Spool>>,
+    pub(super) letters: Arc<Letters>,
+    pub(super) history: Option<Arc<History>>,
+    pub(super) is_durable: bool,
+    pub(super) settings: ArcSwap<StorageSettings>,
+}
+
+/// What a route's storage needs to know of its configuration.
+#[derive(Debug, Default)]
+pub(crate) struct StorageSettings {
+    pub(crate) bounds: DeadLetterBounds,
+    /// The route that carries dead letters to another destination. Those that it does not deliver
+    /// are stored.
+    pub(crate) forward: Option<Ends>,
+    /// Whether the destination is weida, for rows that version 0.2 wrote.
+    pub(crate) to_weida: bool,
+}
+
+impl RouteStorage {
+    pub(crate) fn configure(&self, settings: StorageSettings) {
+        self.settings.store(Arc::new(settings));
+    }
+
+    pub(crate) const fn letters(&self) -> &Arc<Letters> {
+        &self.letters
+    }
+
+    /// Returns whether the store survives a restart.
+    pub(crate) const fn is_durable(&self) -> bool {
+        self.is_durable
+    }
+
+    pub(crate) const fn has_history(&self) -> bool {
+        self.history.is_some()
+    }
+
+    /// Returns whether the store refused the route's last write.
+    pub(crate) fn is_full(&self) -> bool {
+        self.shelf.refuses()
+    }
+
+    /// Reads a dead letter's message.
+    pub(crate) async fn letter(&self, number: u64) -> Option<Envelope> {
+        let row = self.letters.read(number).await.ok()??;
+        self.envelope(row.message)
+    }
+
+    /// Returns the numbers of the messages delivered in the last `period`, oldest first.
+    pub(crate) async fn delivered_within(&self, period: Duration) -> Vec<u64> {
+        match &self.history {
+            Some(history) => history.numbers(period).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// Reads a delivered message.
+    pub(crate) async fn delivered(&self, number: u64) -> Option<Envelope> {
+        self.envelope(self.history.as_ref()?.read(number).await.ok()??)
+    }
+
+    /// Removes old messages from the history. Never returns if there is one.
+    pub(crate) async fn clean_history(&self) {
+        if let Some(history) = self.history.clone() {
+            Box::pin(history.clean()).await;
+        }
+    }
+
+    fn envelope(&self, row: MessageRow) -> Option<Envelope> {
+        row.envelope(&self.shelf.clock, self.settings.load().to_weida)
+    }
+
+    fn spool(&self) -> Result<&Spool, StoreUnavailable> {
+        self.spool.as_deref().ok_or(StoreUnavailable)
+    }
+
+    /// Sends a dead letter through `route`, and returns whether that route took responsibility.
+    async fn forward(&self, route: &Ends, letter: &DeadLetter) -> bool {
+        let envelope = Envelope {
+            given_up: Some(Box::new(GivenUp {
+                reason: letter.cause,
+                attempts: letter.attempts,
+                route: self.shelf.route.clone(),
+            })),
+            expires_at: None,
+            redeliverable: true,
+            received_at: Instant::now(),
+            ..Envelope::clone(&letter.envelope)
+        };
+        let (mut source, mut acks) = (route.source(), Vec::new());
+        source.push(Some(0), envelope);
+        while source.outstanding() > 0 {
+            source.acks(&mut acks).await;
+        }
+        let is_kept = |outcome: &Outcome| {
+            outcome.reached().is_some() || matches!(outcome, Outcome::DeadLettered(_))
+        };
+        acks.iter().any(|ack| is_kept(&ack.outcome))
+    }
+}
+
+impl RouteStore for RouteStorage {
+    fn recovered(&self) -> SpoolContents {
+        let recovered = self.spool.as_ref().map(|spool| spool.recovered.clone());
+        recovered.unwrap_or_default()
+    }
+
+    fn set_spooled_bytes(&self, bytes: u64) {
+        if let Some(spool) = &self.spool {
+            spool.bytes.store(bytes, Relaxed);
+        }
+    }
+
+    fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+        Box::pin(async { self.spool()?.append(rows).await })
+    }
+
+    fn read(&self, rows: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
+        Box::pin(async {
+            let rows = self.spool()?.read(rows).await?.into_iter();
+            let rows = rows.map(|(seq, row)| SpoolRow {
+                seq,
+                envelope: row.and_then(|row| self.envelope(row)),
+            });
+            Ok(rows.collect())
+        })
+    }
+
+    fn remove(&self, rows: Vec<u64>) -> StoreFuture<'_, ()> {
+        Box::pin(async {
+            self.spool()?.remove(rows).await;
+            Ok(())
+        })
+    }
+
+    fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
+        Box::pin(async move {
+            let settings = self.settings.load_full();
+            if let Some(route) = &settings.forward
+                && self.forward(route, &letter).await
+            {
+                return Ok(());
+            }
+            let row = self.spool.as_ref().zip(letter.row);
+            let row = row.map(|(spool, seq)| spool.key(seq));
+            self.letters.keep(&letter, row, &settings.bounds).await
+        })
+    }
+
+    fn remember(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(history) = &self.history {
+                history.keep(&messages).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,74 @@
+//! Detects changes of certificates, revocation lists and password files.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use weida_bridge::config::TrustEntry;
+use weida_bridge::config::files::read_small;
+
+use crate::config::Config;
+
+/// How often the files are checked.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// The digest of each watched file, or `None` if it cannot be read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct FileDigests(BTreeMap<PathBuf, Option<[u8; 32]>>);
+
+impl FileDigests {
+    /// Reads the files that the running process picks up when they change. This blocks.
+    pub(super) fn read(config: &Config) -> Self {
+        let mut files: Vec<&Path> = Vec::new();
+        let mut servers = Vec::from_iter(&config.admin.tls);
+        for instance in config.instances.iter() {
+            files.extend(instance.caps.files.iter().map(PathBuf::as_path));
+            servers.extend(
+                instance
+                    .listener()
+                    .and_then(|listener| listener.tls.as_ref()),
+            );
+            // Every connection reads the client certificate itself, but its expiry has an alarm.
+            let client = instance.broker().and_then(|broker| broker.tls.as_ref());
+            files.extend(client.and_then(|tls| tls.cert_file.as_deref()));
+        }
+        for tls in servers {
+            files.extend([&*tls.cert_file, &*tls.key_file]);
+            files.extend(tls.client_ca_file.as_deref());
+            files.extend(tls.client_crl_file.as_deref());
+        }
+        let collector = config.telemetry.otlp.as_ref();
+        files.extend(collector.and_then(|otlp| otlp.ca_file.as_deref()));
+        let settings = &config.settings;
+        files.extend(
+            settings
+                .credentials
+                .iter()
+                .map(|credential| &*credential.file),
+        );
+        files.extend(
+            settings
+                .identity
+                .trust
+                .iter()
+                .filter_map(|entry| match entry {
+                    TrustEntry::Anchors(file) => Some(file.as_path()),
+                    TrustEntry::Pin(_) => None,
+                }),
+        );
+        Self(
+            files
+                .into_iter()
+                .map(|path| (path.to_owned(), digest(path)))
+                .collect(),
+        )
+    }
+}
+
+fn digest(path: &Path) -> Option<[u8; 32]> {
+    let bytes = read_small(path, MAX_FILE_BYTES).ok()?;
+    Some(Sha256::digest(&bytes).into())
+}

@@ -1,0 +1,178 @@
+//! The open-file limit, the lock on the data folder, and signals.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing::warn;
+
+use crate::config::Config;
+use crate::store::make_folder;
+
+/// The file descriptors for everything but sessions, such as listening sockets and logs.
+const SPARE_FILES: u64 = 64;
+
+/// Raises the limit of open files as far as the system allows, and warns if that is too low.
+pub(super) fn raise_open_files(config: &Config) {
+    let wanted = config.settings.limits.max_sessions.as_u64() + SPARE_FILES;
+    let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    if limit.current != limit.maximum {
+        limit.current = limit.maximum;
+        let raised = rustix::process::setrlimit(rustix::process::Resource::Nofile, limit);
+        if let Err(error) = raised {
+            warn!(code = "LIF007", err = %error, "failed to raise the open file limit");
+        }
+    }
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    if let Some(limit) = limit.filter(|limit| *limit < wanted) {
+        warn!(
+            code = "LIF008",
+            limit, wanted, "open file limit is too low for max_sessions"
+        );
+    }
+}
+
+/// The exclusive lock on the data folder. Dropping it releases the lock.
+#[derive(Debug)]
+pub(super) struct DataDir {
+    _lock: File,
+}
+
+/// The data folder cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DataDirError {
+    /// Another process has it.
+    #[error("{} is locked by another process: another weida-gateway is using this `gateway.data_dir`", path.display())]
+    Locked {
+        /// The lock file.
+        path: PathBuf,
+    },
+    /// It cannot be made or written.
+    #[error("{} is not writable for uid {uid}: {owned}", path.display())]
+    Unusable {
+        /// The folder.
+        path: PathBuf,
+        /// The user that runs the gateway.
+        uid: u32,
+        /// The folder's owner and mode.
+        owned: String,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+impl DataDir {
+    /// Creates the folder if necessary, and locks it.
+    pub(super) fn lock(folder: &Path) -> Result<Self, DataDirError> {
+        let unusable = |source| DataDirError::Unusable {
+            path: folder.to_owned(),
+            uid: rustix::process::getuid().as_raw(),
+            owned: owned(folder),
+            source,
+        };
+        make_folder(folder).map_err(unusable)?;
+        let path = folder.join("lock");
+        let lock = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path)
+            .map_err(unusable)?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Self { _lock: lock }),
+            Err(TryLockError::WouldBlock) => Err(DataDirError::Locked { path }),
+            Err(TryLockError::Error(source)) => Err(unusable(source)),
+        }
+    }
+}
+
+/// Describes the owner and mode of the folder, or of its nearest existing ancestor.
+fn owned(folder: &Path) -> String {
+    use std::os::unix::fs::MetadataExt as _;
+    let found = folder
+        .ancestors()
+        .find_map(|path| Some((path, std::fs::metadata(path).ok()?)));
+    found.map_or_else(String::new, |(path, meta)| {
+        format!(
+            "{} belongs to uid {} and has mode {:o}",
+            path.display(),
+            meta.uid(),
+            meta.mode() & 0o7777
+        )
+    })
+}
+
+/// SIGTERM, SIGINT, SIGQUIT and SIGHUP.
+#[derive(Debug)]
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    quit: Signal,
+    hangup: Signal,
+}
+
+/// What a signal asks for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum SignalAction {
+    /// Drain, or abort a running drain. It has the name of the signal.
+    Drain(&'static str),
+    /// Log the state and abort.
+    Quit,
+    /// Read the configuration again.
+    Reload,
+}
+
+impl Signals {
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            quit: signal(SignalKind::quit())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+
+    /// Waits for the next signal.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(super) async fn next(&mut self) -> SignalAction {
+        tokio::select! {
+            Some(()) = self.terminate.recv() => SignalAction::Drain("SIGTERM"),
+            Some(()) = self.interrupt.recv() => SignalAction::Drain("SIGINT"),
+            Some(()) = self.quit.recv() => SignalAction::Quit,
+            Some(()) = self.hangup.recv() => SignalAction::Reload,
+            else => std::future::pending().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locked_folder_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = DataDir::lock(folder.path()).unwrap();
+        assert!(matches!(
+            DataDir::lock(folder.path()),
+            Err(DataDirError::Locked { .. })
+        ));
+        drop(first);
+        DataDir::lock(folder.path()).unwrap();
+    }
+
+    #[test]
+    fn missing_folder_is_created_and_a_file_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        DataDir::lock(&folder.path().join("a/b")).unwrap();
+        let file = folder.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        assert!(matches!(
+            DataDir::lock(&file),
+            Err(DataDirError::Unusable { .. })
+        ));
+    }
+}

@@ -1,0 +1,280 @@
+//! The identity file: created once with mode 0600, never overwritten.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use tracing::info;
+use weida::Fingerprint;
+use weida_bridge::GatewayId;
+use weida_bridge::config::IdentitySettings;
+use zeroize::Zeroizing;
+
+use crate::store::make_folder;
+
+/// An error while creating or loading the identity.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum IdentityError {
+    /// The file already exists.
+    #[error("{} already exists and will not be overwritten", path.display())]
+    Exists {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The file does not exist.
+    #[error("{} does not exist; create it with `identity init`, or start the gateway once", path.display())]
+    Missing {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The file cannot be opened.
+    #[error("cannot read {}; it must be readable by the user that runs the gateway", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// All users can read the key.
+    #[error("key file {} is world-readable: run `chmod o-rwx` on it, or generate a new key if it may have leaked", path.display())]
+    Exposed {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The file can't be written or read.
+    #[error("{}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The file holds no usable key and certificate, or none can be made.
+    #[error("{} does not contain a valid key and certificate", path.display())]
+    Key {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: weida::Error,
+    },
+}
+
+/// A key that replaces the active one at the first start after it is due.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Next {
+    /// The fingerprint that peers must trust in addition to the active one.
+    pub fingerprint: Fingerprint,
+    /// When it is due.
+    pub due: SystemTime,
+}
+
+/// The start of the first line of a next key's file. The time follows.
+const DUE: &str = "due ";
+
+/// Creates the next key as `identity.key.next`.
+///
+/// # Errors
+///
+/// [`IdentityError::Exists`] if there already is a next key.
+pub fn rotate(path: &Path, due: SystemTime) -> Result<Next, IdentityError> {
+    let words = format!("{DUE}{}\n", humantime::format_rfc3339_seconds(due));
+    let fingerprint = write(&beside(path, "next"), &words)?;
+    Ok(Next { fingerprint, due })
+}
+
+/// Returns the next key, if there is one.
+///
+/// # Errors
+///
+/// Fails if its file cannot be read or contains no key.
+pub fn next(path: &Path) -> Result<Option<Next>, IdentityError> {
+    let path = beside(path, "next");
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => Zeroizing::new(text),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(IdentityError::Io { path, source }),
+    };
+    let due = text.lines().next().and_then(|line| line.strip_prefix(DUE));
+    let due = due.and_then(|time| humantime::parse_rfc3339(time).ok());
+    let fingerprint = weida::Identity::from_pem_file(&path).fingerprint();
+    let fingerprint = fingerprint.map_err(|source| IdentityError::Key { path, source })?;
+    Ok(Some(Next {
+        fingerprint,
+        // Without a time it is due.
+        due: due.unwrap_or(SystemTime::UNIX_EPOCH),
+    }))
+}
+
+/// Activates the next key if it is due, and keeps the previous one as `identity.key.old`.
+fn take_over(path: &Path) -> Result<(), IdentityError> {
+    if next(path)?.is_none_or(|next| next.due > SystemTime::now()) {
+        return Ok(());
+    }
+    let io = |source| IdentityError::Io {
+        path: path.to_owned(),
+        source,
+    };
+    let old = beside(path, "old");
+    let _: std::io::Result<()> = std::fs::remove_file(&old); // or there was none
+    // A key exists at every moment, even if the process is killed here.
+    std::fs::hard_link(path, &old).map_err(io)?;
+    std::fs::rename(beside(path, "next"), path).map_err(io)?;
+    let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
+    info!(code = "LIF032", key = ?fingerprint.ok(), "switched to the rotated key");
+    Ok(())
+}
+
+fn beside(path: &Path, word: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{word}"));
+    name.into()
+}
+
+/// Creates an identity at `path`. The file and any new folders are private to their owner.
+///
+/// # Errors
+///
+/// [`IdentityError::Exists`] if `path` exists.
+pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
+    write(path, "")
+}
+
+/// Writes a new identity after `words`, which PEM readers skip.
+fn write(path: &Path, words: &str) -> Result<Fingerprint, IdentityError> {
+    let io = |source| IdentityError::Io {
+        path: path.to_owned(),
+        source,
+    };
+    let key = |source| IdentityError::Key {
+        path: path.to_owned(),
+        source,
+    };
+    if path.symlink_metadata().is_ok() {
+        return Err(IdentityError::Exists {
+            path: path.to_owned(),
+        });
+    }
+    let folder = match path.parent() {
+        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        _ => Path::new("."),
+    };
+    make_folder(folder).map_err(io)?;
+    let names = ["localhost", "127.0.0.1", "::1"];
+    let identity = weida::Identity::generate_for(names).map_err(key)?;
+    let pem = Zeroizing::new(identity.to_pem().map_err(key)?);
+    // A temporary file has mode 0600 from its first moment, and only a complete one gets the name.
+    let mut file = tempfile::NamedTempFile::new_in(folder).map_err(io)?;
+    std::io::Write::write_all(&mut file, words.as_bytes()).map_err(io)?;
+    std::io::Write::write_all(&mut file, pem.as_bytes()).map_err(io)?;
+    file.as_file().sync_all().map_err(io)?;
+    file.persist_noclobber(path)
+        .map_err(|error| match error.error.kind() {
+            std::io::ErrorKind::AlreadyExists => IdentityError::Exists {
+                path: path.to_owned(),
+            },
+            _ => io(error.error),
+        })?;
+    std::fs::File::open(folder)
+        .and_then(|folder| folder.sync_all())
+        .map_err(io)?;
+    identity.fingerprint().map_err(key)
+}
+
+/// Loads the identity, after creating it or activating a next key that is due.
+///
+/// # Errors
+///
+/// Fails if the file cannot be created, read or parsed.
+pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
+    match create(&config.key_file) {
+        Ok(_) => {}
+        Err(IdentityError::Exists { .. }) => take_over(&config.key_file)?,
+        Err(error) => return Err(error),
+    }
+    load(config)
+}
+
+/// Loads the identity without changing any file.
+///
+/// # Errors
+///
+/// Fails if a file is missing, or contains no key and certificate.
+pub fn load(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
+    readable(&config.key_file)?;
+    let identity = match &config.cert_file {
+        Some(chain) => weida::Identity::from_pem_files(chain, &config.key_file),
+        None => weida::Identity::from_pem_file(&config.key_file),
+    };
+    let key = |source| IdentityError::Key {
+        path: config.key_file.clone(),
+        source,
+    };
+    identity.fingerprint().map_err(key)?;
+    Ok(identity)
+}
+
+/// Checks that the key file exists, can be opened, and is private.
+fn readable(path: &Path) -> Result<(), IdentityError> {
+    let path_buf = || path.to_owned();
+    let file = std::fs::File::open(path).map_err(|source| match source.kind() {
+        std::io::ErrorKind::NotFound => IdentityError::Missing { path: path_buf() },
+        _ => IdentityError::Unreadable {
+            path: path_buf(),
+            source,
+        },
+    })?;
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::PermissionsExt as _;
+        let meta = file.metadata().map_err(|source| IdentityError::Io {
+            path: path_buf(),
+            source,
+        })?;
+        if meta.permissions().mode() & 0o007 != 0 {
+            return Err(IdentityError::Exposed { path: path_buf() });
+        }
+    }
+    Ok(())
+}
+
+/// Returns the gateway's ID, which is part of its default client IDs and consumer names.
+///
+/// The ID is the first eight bytes of the fingerprint of the gateway's first key. It is saved as
+/// `gateway.id` in `data_dir`, so that it outlives that key. If the key was just generated, as in a
+/// copied folder from which the key was removed, the ID is new too.
+///
+/// # Errors
+/// Fails if the file cannot be read or written, or does not contain an ID.
+pub(crate) fn gateway_id(
+    data_dir: &Path,
+    fingerprint: Fingerprint,
+    is_new_key: bool,
+) -> Result<GatewayId, IdentityError> {
+    let path = data_dir.join("gateway.id");
+    let io = |source| IdentityError::Io {
+        path: path.clone(),
+        source,
+    };
+    if !is_new_key && path.try_exists().map_err(io)? {
+        let text = std::fs::read_to_string(&path).map_err(io)?;
+        let id = u64::from_str_radix(text.trim(), 16).map_err(|_invalid| {
+            io(std::io::Error::other(
+                "expected 16 hexadecimal digits; restore or delete the file",
+            ))
+        })?;
+        return Ok(GatewayId(id.to_be_bytes()));
+    }
+    let mut id = [0; 8];
+    id.copy_from_slice(&fingerprint.as_bytes()[..8]);
+    let text = format!("{:016x}\n", u64::from_be_bytes(id));
+    let saved = tempfile::NamedTempFile::new_in(data_dir).and_then(|mut file| {
+        std::io::Write::write_all(&mut file, text.as_bytes())?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(&path)?)
+    });
+    // A full disk must not prevent the start. The next start derives the same ID and tries again.
+    match saved {
+        Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(io(error)),
+        Ok(_) | Err(_) => Ok(GatewayId(id)),
+    }
+}

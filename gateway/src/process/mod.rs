@@ -1,0 +1,453 @@
+//! The life of the process: startup, signals, reloads, shutdown and the exit code.
+//!
+//! Startup locks the data folder, opens the store, loads the identity, starts the admin API (live,
+//! but not ready), and then starts the routes and components. A broker that is unreachable does not
+//! delay it. A listener that cannot bind its address ends it.
+
+mod event_loop;
+mod files;
+mod host;
+pub mod identity;
+mod memory;
+mod reload;
+pub mod sockets;
+mod storage;
+mod systemd;
+mod watch;
+
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+use weida::Identity;
+use weida_bridge::adapter::Process;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::{GatewayId, Scope};
+use weida_core::Fingerprint;
+
+use self::event_loop::Stop;
+use self::files::FileDigests;
+use self::host::{DataDir, SignalAction, Signals};
+use self::reload::Gateway;
+use self::sockets::Sockets;
+pub use self::systemd::Manager;
+use crate::admin::{Access, Admin, Status};
+use crate::config::Config;
+use crate::persistence::Kept;
+use crate::telemetry::audit::Audit;
+use crate::telemetry::logging;
+use crate::telemetry::traces::Tracer;
+use crate::topology::drain::DrainReport;
+pub use crate::topology::state::Bound;
+use crate::topology::state::State;
+use crate::topology::{PrepareError, Topology, TopologyContext};
+
+/// How often the event loop shows that it is alive.
+const TICK: Duration = Duration::from_secs(1);
+/// How long the last spans may take to reach the collector.
+const LAST_SPANS_TIMEOUT: Duration = Duration::from_millis(500);
+const ADDRESS_IN_USE_HELP: &str =
+    "; stop the process that uses this address (possibly another weida-gateway) or change `bind`";
+
+/// A gateway that has started.
+#[derive(Clone, Debug)]
+pub struct Started {
+    /// The fingerprint of its weida identity.
+    pub fingerprint: Fingerprint,
+    /// Its listeners, with the ports that the system chose.
+    pub listeners: Vec<Bound>,
+    /// The address of the admin API.
+    pub admin: SocketAddr,
+    /// Its routes, components and metrics.
+    pub state: Arc<State>,
+    /// The access control of the admin API.
+    pub access: Arc<Access>,
+}
+
+/// How a run ended.
+#[derive(Debug)]
+pub struct ExitReport {
+    /// The exit code.
+    pub exit: Exit,
+    /// Why the gateway failed, in one line.
+    pub reason: Option<String>,
+    /// The result of the shutdown, unless the gateway failed.
+    pub drain: Option<DrainReport>,
+}
+
+/// The exit codes of `run`.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Exit {
+    /// The gateway shut down without losing a message.
+    Drained,
+    /// The gateway failed to start or to keep running.
+    Fatal,
+    /// The configuration is invalid.
+    Invalid,
+    /// The shutdown lost messages or was aborted.
+    DrainExpired,
+    /// The data folder is locked or unusable.
+    Storage,
+}
+
+impl Exit {
+    /// Returns the numeric exit code.
+    #[must_use]
+    pub const fn code(self) -> u8 {
+        match self {
+            Self::Drained => 0,
+            Self::Fatal => 1,
+            Self::Invalid => 3,
+            Self::DrainExpired => 4,
+            Self::Storage => 5,
+        }
+    }
+}
+
+/// What the process inherits from its service manager.
+#[derive(Debug, Default)]
+pub struct Given {
+    /// The sockets that already listen.
+    pub sockets: Sockets,
+    /// The receiver of status notifications.
+    pub manager: Manager,
+}
+
+/// Runs a gateway until `stop` is cancelled or the process gets SIGTERM or SIGINT, and then drains
+/// it. A second signal aborts the drain. SIGQUIT logs the state and aborts, and SIGHUP reloads.
+///
+/// `ready` is called once all listeners are bound. This needs a tokio runtime with time and I/O.
+///
+/// # Cancel safety
+/// Dropping the future stops everything without a drain.
+pub async fn start(
+    config: Config,
+    stop: CancellationToken,
+    ready: impl FnOnce(Started) + Send,
+) -> ExitReport {
+    start_given(config, Given::default(), stop, ready).await
+}
+
+/// Like [`start`], with what the process has inherited.
+///
+/// # Cancel safety
+/// See [`start`].
+pub async fn start_given(
+    config: Config,
+    given: Given,
+    stop: CancellationToken,
+    ready: impl FnOnce(Started) + Send,
+) -> ExitReport {
+    let drain = match Box::pin(run(Arc::new(config), given, stop, ready)).await {
+        Ok(drain) => drain,
+        Err(Failure { exit, reason }) => {
+            error!(code = "LIF005", err = %reason, "failed to start");
+            return ExitReport {
+                exit,
+                reason: Some(reason),
+                drain: None,
+            };
+        }
+    };
+    info!(
+        code = "LIF004",
+        delivered = drain.delivered,
+        settled = drain.settled,
+        spooled = drain.spooled,
+        requeued = drain.requeued,
+        dropped = drain.dropped,
+        unsettled = drain.unsettled,
+        took = ?drain.took,
+        "drained"
+    );
+    ExitReport {
+        exit: match drain.is_complete() {
+            true => Exit::Drained,
+            false => Exit::DrainExpired,
+        },
+        reason: None,
+        drain: Some(drain),
+    }
+}
+
+/// The reason why the gateway could not start or keep running.
+#[derive(Debug)]
+struct Failure {
+    exit: Exit,
+    reason: String,
+}
+
+impl Failure {
+    fn fatal(mut reason: String) -> Self {
+        // Components report their errors as text.
+        let in_use = io::Error::from(rustix::io::Errno::ADDRINUSE).to_string();
+        if reason.ends_with(&in_use) {
+            reason.push_str(ADDRESS_IN_USE_HELP);
+        }
+        Self {
+            exit: Exit::Fatal,
+            reason,
+        }
+    }
+}
+
+impl From<PrepareError> for Failure {
+    fn from(error: PrepareError) -> Self {
+        Self::fatal(error.to_string())
+    }
+}
+
+fn fatal(error: impl Error) -> Failure {
+    Failure::fatal(logging::line(&error))
+}
+
+fn storage_failure(error: impl Error) -> Failure {
+    Failure {
+        exit: Exit::Storage,
+        reason: logging::line(&error),
+    }
+}
+
+async fn run(
+    config: Arc<Config>,
+    given: Given,
+    stop: CancellationToken,
+    ready: impl FnOnce(Started) + Send,
+) -> Result<DrainReport, Failure> {
+    // From here on, a signal waits for the event loop instead of killing the process.
+    let mut signals = Signals::new().map_err(fatal)?;
+    host::raise_open_files(&config);
+    // Before any component reads the files, so that the next check sees a change in between.
+    let files = FileDigests::read(&config);
+    let _lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
+    let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
+    let storage = storage::open(&config, &metrics, failed.clone()).await;
+    let storage = storage.map_err(storage_failure)?;
+    let (state, gateway_id, identity) = create_state(&config, metrics)?;
+    let admin = Admin::start(&config.admin, Arc::clone(&state)).map_err(fatal)?;
+
+    let tracer = Arc::<Tracer>::default();
+    tracer.configure(config.telemetry.otlp.as_ref());
+    state.set_tracer(Arc::clone(&tracer));
+    let mut exporter = Scope::new(&CancellationToken::new(), LAST_SPANS_TIMEOUT);
+    let name = Arc::clone(&config.gateway.name);
+    exporter.spawn(Arc::clone(&tracer).export(name, exporter.token().clone()));
+
+    let process = Arc::new(Process {
+        gateway_id,
+        store: storage.durable,
+        ..Process::default()
+    });
+    // A key that is replaced on disk takes effect at the next start.
+    process
+        .shared::<OnceLock<Identity>>()
+        .get_or_init(|| identity);
+    let cx = TopologyContext {
+        process: Arc::clone(&process),
+        state: Arc::clone(&state),
+        kept: Some(Arc::clone(&storage.routes)),
+        tracer: Arc::clone(&tracer),
+        inherited: given.sockets.0,
+        failed: failed.clone(),
+    };
+    let mut topology = start_topology(&config, cx, &storage.routes).await?;
+    let memory = config
+        .memory
+        .map(|limits| Arc::new(ArcSwap::from_pointee(limits)));
+    if let Some(limits) = memory.clone() {
+        let (state, pressure) = (Arc::clone(&state), process.pressure.clone());
+        topology.spawn_until_drain(|stop| memory::watch(limits, state, pressure, stop));
+    }
+    ready(announce_ready(&state, &admin, &given.manager));
+
+    let mut gateway = Gateway {
+        state: Arc::clone(&state),
+        config,
+        files,
+        topology,
+        memory,
+        tracer,
+        access: Arc::clone(admin.access()),
+        manager: given.manager,
+        preparing: Arc::new(Semaphore::new(1)),
+    };
+    let stop = event_loop::run(&mut gateway, &mut signals, &stop, &failed).await;
+    let abort = CancellationToken::new();
+    let report = shut_down(gateway, stop, &mut signals, &abort).await;
+    abort.run_until_cancelled(exporter.finish()).await;
+    drop(admin);
+    state.note_life("stop");
+    state.audit().close();
+    match failed.is_cancelled() {
+        true => Err(Failure::fatal(
+            "a listener stopped, a task panicked or a broker was unreachable; see the log for details".into(),
+        )),
+        false => Ok(report),
+    }
+}
+
+/// Loads or creates the identity, and opens the audit log.
+fn create_state(
+    config: &Config,
+    metrics: MetricsScope,
+) -> Result<(Arc<State>, GatewayId, Identity), Failure> {
+    let settings = &config.settings.identity;
+    let previous = identity::load(settings).ok();
+    let previous = previous.and_then(|identity| identity.fingerprint().ok());
+    let identity = identity::load_or_create(settings).map_err(fatal)?;
+    let fingerprint = identity.fingerprint().map_err(fatal)?;
+    let (data_dir, first) = (&config.gateway.data_dir, previous.unwrap_or(fingerprint));
+    let id = identity::gateway_id(data_dir, first, previous.is_none()).map_err(storage_failure)?;
+
+    let state = State::new(Arc::clone(&config.gateway.name), fingerprint, metrics);
+    state.set_audit(Audit::open(&config.audit).map_err(storage_failure)?);
+    if let Some(previous) = previous.filter(|previous| *previous != fingerprint) {
+        let keys =
+            serde_json::json!({ "from": previous.to_string(), "to": fingerprint.to_string() });
+        state.audit().note("identity", "gateway", keys);
+    }
+    let key_file = settings.key_file.clone();
+    state.set_next_key(move || {
+        let next = identity::next(&key_file).ok()??;
+        Some((next.fingerprint, next.due))
+    });
+    state.configure(config);
+    state.reloads().begin(Arc::clone(&config.loaded));
+    state.tick();
+    Ok((state, id, identity))
+}
+
+async fn start_topology(
+    config: &Arc<Config>,
+    cx: TopologyContext,
+    kept: &Kept,
+) -> Result<Topology, Failure> {
+    let mut topology = Topology::new(config, cx);
+    let (planner, config) = (topology.planner(), Arc::clone(config));
+    let prepared = spawn_blocking(move || planner.prepare(&config)).await;
+    let mut prepared = prepared.map_err(fatal)??;
+    kept.tell_orphans();
+    if let Err(error) = kept.forget_histories().await {
+        warn!(code = "RTE013", err = %error, "failed to delete the replay history of removed routes");
+    }
+    prepared.open().await?;
+    topology.commit(prepared).await;
+    for name in topology.unused_sockets() {
+        warn!(
+            code = "LIF031",
+            name, "inherited socket does not match any listener"
+        );
+    }
+    Ok(topology)
+}
+
+fn announce_ready(state: &Arc<State>, admin: &Admin, manager: &Manager) -> Started {
+    state.set_ready();
+    state.note_life("start");
+    let (fingerprint, listeners) = (state.fingerprint(), state.bound());
+    info!(
+        code = "LIF001",
+        version = env!("CARGO_PKG_VERSION"),
+        name = state.name(),
+        %fingerprint,
+        listeners = listeners.len(),
+        routes = state.routes().len(),
+        admin = %admin.address(),
+        "ready"
+    );
+    manager.started(state.is_ready(), &reload::status_line(state));
+    Started {
+        fingerprint,
+        listeners,
+        admin: admin.address(),
+        state: Arc::clone(state),
+        access: Arc::clone(admin.access()),
+    }
+}
+
+/// Drains the gateway. SIGQUIT or a second signal cancels `abort`.
+async fn shut_down(
+    gateway: Gateway,
+    stop: Stop,
+    signals: &mut Signals,
+    abort: &CancellationToken,
+) -> DrainReport {
+    let (state, manager, settings) = (gateway.state, gateway.manager, &gateway.config.gateway);
+    let within = match stop {
+        Stop::Drain(within) => within,
+        Stop::Quit => {
+            log_state(&state);
+            abort.cancel();
+            None
+        }
+    };
+    let timeout = within.unwrap_or(settings.drain_timeout);
+    manager.stopping();
+    info!(code = "LIF002", ?timeout, "draining");
+    let delay = drain_delay(settings.drain_delay, within);
+    let mut drain = pin!(gateway.topology.into_shutdown().run(timeout, delay, abort));
+    // `/livez` and the watchdog must not take a drain for a dead process.
+    let mut ticks = tokio::time::interval(TICK);
+    loop {
+        tokio::select! {
+            biased;
+            report = &mut drain => return report,
+            _ = ticks.tick() => {
+                state.tick();
+                manager.alive();
+            }
+            signal = signals.next() => {
+                match signal {
+                    SignalAction::Reload => continue,
+                    SignalAction::Quit => log_state(&state),
+                    SignalAction::Drain(_) => {}
+                }
+                warn!(code = "LIF003", ?signal, "second signal received, aborting drain");
+                abort.cancel();
+            }
+        }
+    }
+}
+
+/// Returns the configured delay, but at most half of a timeout that an operator has chosen.
+fn drain_delay(configured: Duration, within: Option<Duration>) -> Duration {
+    within.map_or(configured, |within| configured.min(within / 2))
+}
+
+/// Logs one line for the process and one for each route, without payloads or topics.
+fn log_state(state: &State) {
+    let mut process = serde_json::to_value(Status::of(state)).unwrap_or_default();
+    let routes = process
+        .as_object_mut()
+        .and_then(|fields| fields.remove("routes"));
+    warn!(code = "LIF009", %process, totals = ?state.totals(), "state dump");
+    let routes = routes.and_then(|routes| routes.as_array().cloned());
+    for mut route in routes.unwrap_or_default() {
+        if let Some(fields) = route.as_object_mut() {
+            fields.remove("copies_dropped");
+            fields.remove("definition");
+        }
+        warn!(code = "LIF009", %route, "state dump");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_drain_shortens_the_delay() {
+        let seconds = Duration::from_secs;
+        assert_eq!(drain_delay(seconds(5), None), seconds(5));
+        assert_eq!(drain_delay(seconds(5), Some(seconds(20))), seconds(5));
+        assert_eq!(drain_delay(seconds(5), Some(seconds(4))), seconds(2));
+    }
+}

@@ -1,0 +1,285 @@
+//! Reloads the configuration while the process runs.
+//!
+//! The first phase loads the files and prepares the topology on a blocking thread, while the event
+//! loop goes on. If it fails, nothing has changed. The second phase applies the result.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::{info, warn};
+use weida_bridge::config::{Diagnostic, Diagnostics, Location};
+use weida_net::tls::PreparedTls;
+
+use super::Manager;
+use super::files::FileDigests;
+use crate::admin::Access;
+use crate::config::settings::Change;
+use crate::config::{CANNOT, Config, MemoryLimits, load, needs_restart};
+use crate::telemetry::logging;
+use crate::telemetry::traces::Tracer;
+use crate::topology::state::{Reloaded, State};
+use crate::topology::{Planner, Prepared, Topology};
+
+/// How long the first phase may take, in case a file system hangs.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most keys or diagnostics of one reload in the log. The admin API returns all of them.
+const MAX_LOGGED: usize = 20;
+
+/// The parts of the running process that a reload changes.
+#[derive(Debug)]
+pub(super) struct Gateway {
+    pub(super) state: Arc<State>,
+    pub(super) config: Arc<Config>,
+    pub(super) files: FileDigests,
+    pub(super) topology: Topology,
+    /// `None` if the size of the machine's memory is unknown.
+    pub(super) memory: Option<Arc<ArcSwap<MemoryLimits>>>,
+    pub(super) tracer: Arc<Tracer>,
+    pub(super) access: Arc<Access>,
+    pub(super) manager: Manager,
+    /// Held by the thread that prepares a reload.
+    pub(super) preparing: Arc<Semaphore>,
+}
+
+/// The cause of a reload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trigger {
+    /// An operator requested it.
+    Request,
+    /// The periodic check of watched files and failed components. It does not read the
+    /// configuration itself.
+    Timer,
+}
+
+/// The result of the first phase: a configuration to apply, nothing to do, or the errors.
+pub(super) type Preparation = Result<Option<Box<NextConfig>>, Vec<Diagnostic>>;
+
+/// A configuration that is ready to be applied.
+pub(super) struct NextConfig {
+    config: Arc<Config>,
+    changes: Vec<Change>,
+    /// Whether it only starts components that had failed.
+    is_retry: bool,
+    files: FileDigests,
+    topology: Prepared,
+    admin_tls: Option<PreparedTls>,
+}
+
+/// What the first phase needs of the running process.
+struct Preparer {
+    config: Arc<Config>,
+    files: FileDigests,
+    planner: Planner,
+    access: Arc<Access>,
+}
+
+impl Preparer {
+    fn run(self, trigger: Trigger) -> Preparation {
+        let active = &self.config;
+        let config = match trigger {
+            Trigger::Timer => Arc::clone(active),
+            Trigger::Request => match load(&active.loaded.input) {
+                Ok((config, _warnings)) => Arc::new(config),
+                Err(diagnostics) => return Err(diagnostics.entries().to_vec()),
+            },
+        };
+        let changes = active.loaded.settings.changes(&config.loaded.settings);
+        let files = FileDigests::read(&config);
+        // The list of changes does not show secrets that come from files.
+        let is_same = changes.is_empty()
+            && files == self.files
+            && self.planner.is_active(&config)
+            && active.admin.token == config.admin.token
+            && active.telemetry.otlp == config.telemetry.otlp;
+        if is_same && !self.planner.has_failed_components() {
+            return Ok(None);
+        }
+        let fixed = needs_restart(&changes);
+        if fixed.has_errors() {
+            return Err(fixed.entries().to_vec());
+        }
+        let admin_tls = self.access.certificates().zip(config.admin.tls.as_ref());
+        let admin_tls = admin_tls.map(|(server, tls)| server.prepare_reload(tls));
+        let admin_tls = admin_tls
+            .transpose()
+            .map_err(|error| failure(logging::line(&error)))?;
+        let topology = self.planner.prepare(&config);
+        let topology = topology.map_err(|error| error.diagnostics(&config))?;
+        if is_same && !topology.starts_components() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(NextConfig {
+            config,
+            changes,
+            is_retry: is_same,
+            files,
+            topology,
+            admin_tls,
+        })))
+    }
+}
+
+impl Gateway {
+    /// Runs the first phase of a reload.
+    pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
+        let permit = Arc::clone(&self.preparing).try_acquire_owned();
+        let preparer = Preparer {
+            config: Arc::clone(&self.config),
+            files: self.files.clone(),
+            planner: self.topology.planner(),
+            access: Arc::clone(&self.access),
+        };
+        async move {
+            let Ok(permit) = permit else {
+                return Err(failure(
+                    "the previous reload is still blocked reading a file or directory",
+                ));
+            };
+            let thread = spawn_blocking(move || {
+                // A thread that hangs keeps the permit, so that no second one joins it.
+                let _permit = permit;
+                preparer.run(trigger)
+            });
+            match timeout(PREPARE_TIMEOUT, thread).await {
+                Ok(Ok(preparation)) => preparation,
+                Ok(Err(panic)) => Err(failure(panic.to_string())),
+                Err(_elapsed) => Err(failure(format!(
+                    "reload timed out after {} s reading a file or directory",
+                    PREPARE_TIMEOUT.as_secs()
+                ))),
+            }
+        }
+    }
+
+    /// Runs the second phase of a reload, and reports the result.
+    pub(super) async fn finish_reload(
+        &mut self,
+        trigger: Trigger,
+        preparation: Preparation,
+    ) -> Reloaded {
+        let result = match preparation {
+            Ok(Some(next)) if next.is_retry && trigger == Trigger::Timer => {
+                self.apply(*next).await;
+                self.unchanged(trigger)
+            }
+            Ok(Some(next)) => {
+                let changes = self.apply(*next).await;
+                self.applied(trigger, changes)
+            }
+            Ok(None) => self.unchanged(trigger),
+            Err(diagnostics) => self.rejected(trigger, diagnostics),
+        };
+        self.announce(trigger, &result);
+        result
+    }
+
+    async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
+        let config = next.config;
+        self.topology.commit(next.topology).await;
+        if let Some((active, limits)) = self.memory.as_ref().zip(config.memory) {
+            active.store(Arc::new(limits));
+        }
+        self.access.renew(&config.admin);
+        next.admin_tls.into_iter().for_each(PreparedTls::commit);
+        logging::configured(&config.telemetry.level);
+        logging::limit(config.telemetry.lines_per_second);
+        self.tracer.configure(config.telemetry.otlp.as_ref());
+        (self.config, self.files) = (config, next.files);
+        next.changes
+    }
+
+    fn applied(&self, trigger: Trigger, changes: Vec<Change>) -> Reloaded {
+        let reloads = self.state.reloads();
+        match trigger {
+            Trigger::Timer => info!(code = "LIF023", "certificates and password files reloaded"),
+            Trigger::Request => {
+                reloads.applied(Arc::clone(&self.config.loaded));
+                let keys = changes.iter().map(|change| &*change.path);
+                info!(
+                    code = "LIF020",
+                    generation = reloads.generation(),
+                    changes = changes.len(),
+                    keys = ?keys.take(MAX_LOGGED).collect::<Vec<_>>(),
+                    "configuration reloaded"
+                );
+            }
+        }
+        Reloaded::Applied {
+            generation: reloads.generation(),
+            changes,
+        }
+    }
+
+    fn unchanged(&self, trigger: Trigger) -> Reloaded {
+        let generation = self.state.reloads().generation();
+        if trigger == Trigger::Request {
+            self.state.reloads().unchanged();
+            info!(code = "LIF021", generation, "configuration unchanged");
+        }
+        Reloaded::Unchanged { generation }
+    }
+
+    fn rejected(&self, trigger: Trigger, findings: Vec<Diagnostic>) -> Reloaded {
+        if trigger == Trigger::Request {
+            self.state.reloads().rejected();
+        }
+        for finding in findings.iter().take(MAX_LOGGED) {
+            warn!(
+                code = "LIF022",
+                finding = finding.code,
+                at = %format_args!("{}:{}", finding.file, finding.line),
+                path = %finding.path,
+                "reload rejected: {}",
+                finding.message
+            );
+        }
+        Reloaded::Rejected {
+            generation: self.state.reloads().generation(),
+            findings,
+        }
+    }
+
+    /// Sends the result to the audit log, the event stream and the service manager.
+    fn announce(&self, trigger: Trigger, result: &Reloaded) {
+        let is_rejected = matches!(result, Reloaded::Rejected { .. });
+        let event = match trigger {
+            Trigger::Request => "reload",
+            Trigger::Timer => {
+                let is_repeat = self.state.reloads().looked(!is_rejected);
+                if is_repeat && !matches!(result, Reloaded::Applied { .. }) {
+                    return;
+                }
+                "files"
+            }
+        };
+        self.state.audit().note(event, "gateway", result.summary());
+        self.state.events().push("reload", result.summary());
+        match (trigger, is_rejected) {
+            (Trigger::Request, true) => {
+                self.manager
+                    .reloaded("last reload rejected, previous configuration active");
+            }
+            (Trigger::Request, false) => self.manager.reloaded(&status_line(&self.state)),
+            (Trigger::Timer, _) => {}
+        }
+    }
+}
+
+/// Returns the status for the service manager.
+pub(super) fn status_line(state: &State) -> String {
+    let (routes, listeners) = (state.routes().len(), state.bound().len());
+    let generation = state.reloads().generation();
+    format!("{routes} routes, {listeners} listeners, configuration {generation}")
+}
+
+fn failure(message: impl Into<String>) -> Vec<Diagnostic> {
+    let help = "fix this and reload again; the previous configuration remains active";
+    let mut out = Diagnostics::default();
+    out.error(CANNOT, Location::default(), message, help);
+    out.entries().to_vec()
+}

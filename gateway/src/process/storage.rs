@@ -1,0 +1,50 @@
+//! Opens the store at startup.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::{Store, StoreError};
+
+use crate::config::{Config, Engine};
+use crate::persistence::Kept;
+use crate::store::{self, Meter, OpenError};
+
+/// The open store.
+#[derive(Debug)]
+pub(super) struct Storage {
+    /// The spools, dead letters and histories of routes.
+    pub(super) routes: Arc<Kept>,
+    /// The store for the sessions of components, unless it ends with the process.
+    pub(super) durable: Option<Arc<dyn Store>>,
+}
+
+/// Opens the store and reads the routes' data. A store that fails later cancels `failed`.
+///
+/// # Errors
+/// Fails if the store cannot be opened or read. Starting without it would lose messages.
+pub(super) async fn open(
+    config: &Config,
+    metrics: &MetricsScope,
+    failed: CancellationToken,
+) -> Result<Storage, OpenError> {
+    let is_durable = config.store.engine != Engine::Memory;
+    let to_error = |error| store::failed(&config.store, error);
+    let (settings, meter) = (config.store.clone(), Meter::new(metrics));
+    let opened = spawn_blocking(move || store::open_metered(&settings, meter)).await;
+    let store = opened.unwrap_or_else(|panic| Err(to_error(StoreError::Io(panic.into()))))?;
+    let routes = Kept::load(Arc::clone(&store), failed)
+        .await
+        .map_err(to_error)?;
+    let tenants = config.tenants.iter();
+    let quotas = tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?)));
+    let routes = routes
+        .durable(is_durable)
+        .remembering(config.store.replay_window)
+        .shared_by(quotas);
+    Ok(Storage {
+        routes: Arc::new(routes),
+        durable: is_durable.then_some(store),
+    })
+}

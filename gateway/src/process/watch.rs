@@ -1,0 +1,143 @@
+//! Logs losses and refusals that are too frequent to log one by one.
+//!
+//! The event loop compares their counters once a second. It logs the first increase at once, and
+//! later ones at most once a minute. The metrics have the exact numbers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::warn;
+use weida_bridge::RouteId;
+use weida_bridge::metrics::{CopyDropCause, ReportLossCause, label};
+
+use crate::config::Config;
+use crate::telemetry::logging;
+use crate::topology::route::RouteHandle;
+use crate::topology::state::State;
+
+/// The shortest time between two lines about one counter.
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
+/// The shortest time between two summaries of suppressed log lines.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The value of a counter when it was last logged.
+#[derive(Debug, Default)]
+struct Logged {
+    count: u64,
+    at: Option<Instant>,
+}
+
+impl Logged {
+    /// Returns the increase since the last line, if another line is due.
+    fn increase(&mut self, count: u64, now: Instant) -> Option<u64> {
+        let increase = count.saturating_sub(self.count);
+        if increase == 0 || self.at.is_some_and(|at| now < at + LOG_INTERVAL) {
+            return None;
+        }
+        (self.count, self.at) = (count, Some(now));
+        Some(increase)
+    }
+}
+
+/// The counters of all routes and listeners.
+#[derive(Debug, Default)]
+pub(super) struct CounterWatch {
+    /// The dropped copies and the dropped reports of each route.
+    routes: HashMap<RouteId, (Logged, Logged)>,
+    /// By listener, and position among the counters that its adapter watches.
+    listeners: HashMap<(Arc<str>, usize), Logged>,
+    summarized_at: Option<Instant>,
+}
+
+impl CounterWatch {
+    /// Logs the counters that have increased.
+    pub(super) fn check(&mut self, state: &State, config: &Config, now: Instant) {
+        let mut previous = std::mem::take(&mut self.routes);
+        for route in state.routes().iter() {
+            let mut logged = previous.remove(route.id()).unwrap_or_default();
+            check_route(route, &mut logged, now);
+            self.routes.insert(route.id().clone(), logged);
+        }
+        self.check_listeners(state, config, now);
+        if self
+            .summarized_at
+            .is_none_or(|at| now >= at + SUMMARY_INTERVAL)
+        {
+            for (site, lines) in logging::left_out() {
+                self.summarized_at = Some(now);
+                warn!(
+                    code = "LOG001",
+                    site, lines, "repeated log lines suppressed"
+                );
+            }
+        }
+    }
+
+    fn check_listeners(&mut self, state: &State, config: &Config, now: Instant) {
+        state.refresh_metrics();
+        let mut previous = std::mem::take(&mut self.listeners);
+        for listener in config.listeners() {
+            let metrics = state.metrics().with_label(label::LISTENER, &*listener.name);
+            for (index, counter) in listener.adapter.watched.iter().enumerate() {
+                let key = (Arc::clone(&listener.name), index);
+                let mut logged = previous.remove(&key).unwrap_or_default();
+                let count = metrics
+                    .value(&counter.metric, counter.labels)
+                    .unwrap_or_default();
+                if let Some(increase) = logged.increase(count as u64, now) {
+                    (counter.log)(&listener.name, increase);
+                }
+                self.listeners.insert(key, logged);
+            }
+        }
+    }
+}
+
+fn check_route(route: &RouteHandle, logged: &mut (Logged, Logged), now: Instant) {
+    let topics = route.topic_drops();
+    // A denied subscriber is not slow, and was logged when it subscribed.
+    let causes = CopyDropCause::ALL
+        .iter()
+        .filter(|cause| **cause != CopyDropCause::Declined);
+    let total = |cause: &CopyDropCause| {
+        let count: u64 = topics.iter().map(|topic| topic.count(*cause)).sum();
+        (count > 0).then(|| (cause.as_str(), count))
+    };
+    let total: Vec<_> = causes.filter_map(total).collect();
+    let dropped = total.iter().map(|(_, count)| count).sum();
+    if let Some(copies) = logged.0.increase(dropped, now) {
+        warn!(
+            code = "RTE002",
+            route = %route.id(),
+            copies,
+            ?total,
+            "dropped messages for slow weida subscribers"
+        );
+    }
+    let lost = route.reports().lost(ReportLossCause::Full);
+    if let Some(reports) = logged.1.increase(lost, now) {
+        warn!(
+            code = "RTE003",
+            route = %route.id(),
+            reports,
+            "delivery reports dropped: weida pushers are not reading them"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn first_increase_is_logged_at_once_and_the_next_after_a_minute() {
+        let (mut logged, start) = (Logged::default(), Instant::now());
+        assert_eq!(logged.increase(0, start), None);
+        assert_eq!(logged.increase(3, start), Some(3));
+        assert_eq!(logged.increase(5, start + LOG_INTERVAL / 2), None);
+        assert_eq!(logged.increase(9, start + LOG_INTERVAL), Some(6));
+        assert_eq!(logged.increase(9, start + LOG_INTERVAL * 3), None);
+    }
+}

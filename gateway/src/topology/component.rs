@@ -1,0 +1,136 @@
+//! A component that has been built, and its task.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+use weida_bridge::Scope;
+use weida_bridge::adapter::{AnyComponent, AnySpec, ComponentError, Task};
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::status::BrokerStatus;
+
+use super::state::ComponentEntry;
+
+/// How long a component may deliver the messages of removed routes while its successor waits.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One listener or broker connection, or all of them for a shared adapter.
+#[derive(Clone)]
+pub(super) struct RunningComponent {
+    pub(super) spec: AnySpec,
+    pub(super) handle: Arc<dyn AnyComponent>,
+    /// The owner of its series. Like `status`, it passes to a successor.
+    pub(super) metrics: MetricsScope,
+    pub(super) status: BrokerStatus,
+    pub(super) lifetime: Lifetime,
+}
+
+/// The state of a component's task.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Lifetime {
+    /// Tells the task to stop.
+    pub(super) stop: CancellationToken,
+    ended: CancellationToken,
+    failed_to_open: Arc<AtomicBool>,
+}
+
+impl Lifetime {
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
+    }
+
+    pub(super) fn failed_to_open(&self) -> bool {
+        self.failed_to_open.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the task has ended, and stops it if that takes too long.
+    async fn hand_over(&self) {
+        if timeout(HANDOVER_TIMEOUT, self.ended.cancelled())
+            .await
+            .is_err()
+        {
+            self.stop.cancel();
+            self.ended.cancelled().await;
+        }
+    }
+}
+
+impl RunningComponent {
+    /// Runs `task` in `scope` once its predecessor has ended. If the task returns before it is
+    /// stopped, it cancels `failed`.
+    pub(super) fn start(
+        &mut self,
+        task: Task,
+        predecessor: Option<Lifetime>,
+        scope: &mut Scope,
+        failed: CancellationToken,
+    ) {
+        self.lifetime.stop = scope.token().child_token();
+        let (lifetime, name) = (self.lifetime.clone(), self.spec.name().to_owned());
+        let ended = lifetime.ended.clone().drop_guard();
+        scope.spawn(async move {
+            let _ended = ended;
+            if let Some(predecessor) = predecessor {
+                predecessor.hand_over().await;
+                if lifetime.stop.is_cancelled() {
+                    return;
+                }
+            }
+            let task = match task.open().await {
+                Ok(task) => task,
+                Err(error) => {
+                    lifetime.failed_to_open.store(true, Ordering::Relaxed);
+                    return log_failure_to_open(&name, &error);
+                }
+            };
+            let error = task.run(lifetime.stop.clone()).await.err();
+            let is_early = !lifetime.stop.is_cancelled();
+            if is_early || error.is_some() {
+                let err = error.as_ref().map(tracing::field::display);
+                error!(code = "LIF014", name, err, "component stopped unexpectedly");
+            }
+            if is_early {
+                failed.cancel();
+            }
+        });
+    }
+
+    pub(super) fn entry(&self) -> ComponentEntry {
+        ComponentEntry {
+            name: self.spec.name().into(),
+            adapter: self.spec.adapter.clone(),
+            handle: Arc::clone(&self.handle),
+            status: self.status.clone(),
+        }
+    }
+}
+
+pub(super) fn log_failure_to_open(name: &str, error: &ComponentError) {
+    error!(
+        code = "LIF012",
+        name,
+        err = %error,
+        "failed to start a component after reload, retrying every minute"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn successor_stops_a_predecessor_that_is_still_draining() {
+        let (lifetime, start) = (Lifetime::default(), Instant::now());
+        let predecessor = async {
+            lifetime.stop.cancelled().await;
+            lifetime.ended.cancel();
+        };
+        tokio::join!(lifetime.hand_over(), predecessor);
+        assert_eq!(start.elapsed(), HANDOVER_TIMEOUT);
+    }
+}

@@ -1,0 +1,299 @@
+//! Graceful shutdown within `drain_timeout`.
+//!
+//! | Step | Until | What happens |
+//! | --- | --- | --- |
+//! | 1 | `drain_delay` | The gateway is not ready, but keeps serving. |
+//! | 2 | half of the remaining time | Routes to brokers and clients stop reading, and deliver what they have. |
+//! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver what they have. |
+//! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
+//!
+//! Messages that are left at the deadline are counted. A second signal ends all steps at once.
+
+use std::fmt;
+use std::future::Future;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use weida_bridge::Scope;
+
+use super::Topology;
+use super::route::RouteHandle;
+use super::state::State;
+
+/// The time that is reserved for disconnecting clients and peers.
+const DISCONNECT_TIME: Duration = Duration::from_secs(1);
+/// How long the last tasks may take to close their connections, even after the deadline.
+const CLOSE_TIME: Duration = Duration::from_millis(250);
+
+/// The steps of a shutdown, for the component that stops last. It is among the process's shared
+/// values.
+#[derive(Debug, Default)]
+pub struct DrainPhases {
+    stop_sources: CancellationToken,
+    abort_sources: CancellationToken,
+    sources: TaskTracker,
+    deadline: OnceLock<Instant>,
+}
+
+impl DrainPhases {
+    /// Returns a token that is cancelled when sources must stop reading.
+    #[must_use]
+    pub fn sources_token(&self) -> CancellationToken {
+        self.stop_sources.child_token()
+    }
+
+    /// Wraps a source, so that a shutdown waits for it before it stops the other components.
+    pub fn track<F>(&self, source: F) -> impl Future<Output = ()> + use<F>
+    where
+        F: Future<Output = ()>,
+    {
+        let abort = self.abort_sources.clone();
+        self.sources.track_future(async move {
+            abort.run_until_cancelled(source).await;
+        })
+    }
+
+    /// Returns when the component must have stopped, once the routes are closed.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline.get().copied()
+    }
+}
+
+/// The result of a shutdown.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct DrainReport {
+    /// Messages delivered since startup.
+    pub delivered: u64,
+    /// Messages delivered, filtered, expired or dead-lettered since startup.
+    pub settled: u64,
+    /// Messages that wait in the store for the next start.
+    pub spooled: u64,
+    /// Unfinished messages that their sources redeliver.
+    pub requeued: u64,
+    /// Messages dropped since startup.
+    pub dropped: u64,
+    /// Messages that were unfinished when the routes closed.
+    pub unsettled: u64,
+    /// Unfinished messages that neither a source nor the spool has.
+    pub lost: u64,
+    /// Tasks that had to be aborted.
+    pub tasks_cut: usize,
+    /// How long the shutdown took.
+    pub took: Duration,
+}
+
+impl DrainReport {
+    /// Returns whether no message was lost and every task ended in time.
+    #[must_use]
+    pub const fn is_complete(&self) -> bool {
+        self.lost == 0 && self.tasks_cut == 0
+    }
+}
+
+impl fmt::Display for DrainReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "delivered {}, settled {}, spooled {}, requeued {}, dropped {}, unsettled {}",
+            self.delivered, self.settled, self.spooled, self.requeued, self.dropped, self.unsettled
+        )
+    }
+}
+
+/// Everything that a shutdown stops.
+#[derive(Debug)]
+pub(crate) struct Shutdown {
+    state: Arc<State>,
+    phases: Arc<DrainPhases>,
+    components: Scope,
+    background: Scope,
+    /// The routes that a reload has removed and that still have messages.
+    removed_routes: Vec<Arc<RouteHandle>>,
+    close_routes: CancellationToken,
+}
+
+impl Topology {
+    /// Prepares to stop all routes and components.
+    pub(crate) fn into_shutdown(self) -> Shutdown {
+        // A listener's port must close when its component stops accepting.
+        self.active.sockets.close();
+        Shutdown {
+            state: self.state,
+            phases: self.routes.process().shared(),
+            components: self.components,
+            background: self.background,
+            removed_routes: self.routes.draining(),
+            close_routes: self.routes.close.clone(),
+        }
+    }
+}
+
+impl Shutdown {
+    /// Stops everything within `timeout`, which includes the `delay`. Cancelling `abort` moves the
+    /// deadline to now.
+    pub(crate) async fn run(
+        self,
+        timeout: Duration,
+        delay: Duration,
+        abort: &CancellationToken,
+    ) -> DrainReport {
+        let (state, phases) = (self.state, self.phases);
+        let start = Instant::now();
+        let deadline = start + timeout;
+        state.set_draining();
+        if !delay.is_zero() {
+            abort.run_until_cancelled(sleep(delay)).await;
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        // A slow subscriber must not use up the time for what its own publishers have sent.
+        let half = deadline - left / 2;
+        let soft = deadline - DISCONNECT_TIME.min(left / 2);
+
+        let routes = [&state.routes()[..], &self.removed_routes].concat();
+        let (early, late): (Vec<_>, Vec<_>) = routes
+            .iter()
+            .partition(|route| route.config().is_from_peer());
+        // Both components of such a route stop at the same moment, so it must be empty before.
+        // The carriers of dead letters stay open for the routes that feed them.
+        let is_direct = |route: &&&Arc<RouteHandle>| {
+            !route.config().is_to_peer() && !route.config().carries_dead_letters
+        };
+        let direct: Vec<_> = late.iter().filter(is_direct).collect();
+        routes.iter().for_each(|route| route.engine().drain());
+        for route in &direct {
+            route.engine().set_paused(true);
+        }
+        phases.stop_sources.cancel();
+        phases.sources.close();
+        wait(half, abort, phases.sources.wait()).await;
+        let mut tasks_cut = if abort.is_cancelled() {
+            0
+        } else {
+            phases.sources.len()
+        };
+        phases.abort_sources.cancel();
+        wait(half, abort, async {
+            finished(&early).await;
+            for route in &direct {
+                route.engine().finished().await;
+            }
+        })
+        .await;
+
+        self.components.token().cancel();
+        wait(soft, abort, finished(&late)).await;
+        let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
+        tasks_cut += stopped.await.map_or(1, |finished| finished.cut);
+        // A component may hand over what it has read until its last moment.
+        wait(soft, abort, finished(&late)).await;
+
+        let before_close = state.totals();
+        self.close_routes.cancel();
+        routes.iter().for_each(|route| route.engine().close());
+        // Closing has ended the waits of senders that asked for a report.
+        wait(deadline, abort, async {
+            for route in routes.iter() {
+                route.reports().finished().await;
+            }
+        })
+        .await;
+        let now = Instant::now();
+        phases.deadline.get_or_init(|| match abort.is_cancelled() {
+            true => now,
+            // The last receipts need some time even if another component has used it all up.
+            false => deadline.max(now + CLOSE_TIME / 2),
+        });
+        let _: weida_bridge::Finished = self
+            .background
+            .finish_by(deadline.max(now) + CLOSE_TIME)
+            .await;
+
+        let totals = state.totals();
+        DrainReport {
+            delivered: totals.delivered,
+            settled: totals.delivered + totals.set_aside,
+            spooled: totals.spooled,
+            requeued: totals.requeued.saturating_sub(before_close.requeued),
+            dropped: totals.dropped,
+            unsettled: before_close.unsettled,
+            lost: totals.dropped.saturating_sub(before_close.dropped),
+            tasks_cut,
+            took: start.elapsed(),
+        }
+    }
+}
+
+/// Waits for `work`, at most until `deadline` or `abort`.
+async fn wait(deadline: Instant, abort: &CancellationToken, work: impl Future<Output = ()>) {
+    abort.run_until_cancelled(timeout_at(deadline, work)).await;
+}
+
+/// Waits until the routes have finished their messages and reports.
+async fn finished(routes: &[&Arc<RouteHandle>]) {
+    for route in routes {
+        route.engine().finished().await;
+        route.reports().finished().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use weida_bridge::metrics::MetricsScope;
+    use weida_core::Fingerprint;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    const DELAY: Duration = Duration::from_secs(5);
+
+    /// Returns the shutdown of a gateway with one component that never stops.
+    fn with_stuck_component() -> Shutdown {
+        let scope = || Scope::new(&CancellationToken::new(), TIMEOUT);
+        let mut components = scope();
+        components.spawn(pending());
+        Shutdown {
+            state: State::new(
+                "test".into(),
+                Fingerprint::of_spki(&[1]),
+                MetricsScope::default(),
+            ),
+            phases: Arc::default(),
+            components,
+            background: scope(),
+            removed_routes: Vec::new(),
+            close_routes: CancellationToken::new(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_includes_the_delay() {
+        for delay in [Duration::ZERO, DELAY] {
+            let abort = CancellationToken::new();
+            let report = with_stuck_component().run(TIMEOUT, delay, &abort).await;
+            assert_eq!((report.took, report.tasks_cut), (TIMEOUT, 1), "{delay:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_stops_before_the_delay_is_over() {
+        let shutdown = with_stuck_component();
+        let (state, stop) = (
+            Arc::clone(&shutdown.state),
+            shutdown.components.token().clone(),
+        );
+        let (start, abort) = (Instant::now(), CancellationToken::new());
+        let stopped = async {
+            stop.cancelled().await;
+            start.elapsed()
+        };
+        let (report, stopped) = tokio::join!(shutdown.run(TIMEOUT, DELAY, &abort), stopped);
+        assert!(state.is_draining());
+        assert_eq!((stopped, report.took), (DELAY, TIMEOUT));
+    }
+}

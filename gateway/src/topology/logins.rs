@@ -1,0 +1,188 @@
+//! Checks the passwords of clients against the password files.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use weida_bridge::BoxFuture;
+use weida_bridge::adapter::{AnySpec, ComponentError};
+use weida_bridge::auth::{Logins, PrincipalKind};
+use weida_bridge::config::files::read_small;
+use zeroize::Zeroizing;
+
+use crate::config::Config;
+use crate::config::passwd::{File, Scheme};
+
+/// The most passwords that are checked at once. Each takes tens of milliseconds and 19 MiB.
+const MAX_CHECKS: usize = 2;
+/// The size of the largest password file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The only user of [`Users::dummy`].
+const DUMMY_USER: &str = "nobody";
+
+/// A tenant, or `None` for the listeners without one.
+type Tenant = Option<Arc<str>>;
+
+/// The contents of one tenant's password files.
+#[derive(Default)]
+struct Users {
+    files: Vec<File>,
+    /// Checked for unknown users, so that rejecting them takes as long as for known ones.
+    dummy: File,
+}
+
+impl Users {
+    fn read(config: &Config, tenant: Option<&str>) -> Result<Self, ComponentError> {
+        let read = |path: &Path| {
+            let failed = |error: &dyn fmt::Display| {
+                ComponentError::new(format!("{}: {error}", path.display()))
+            };
+            let bytes = read_small(path, MAX_FILE_BYTES).map_err(|error| failed(&error))?;
+            File::parse(&bytes).map_err(|error| failed(&error))
+        };
+        let credentials = config.settings.credentials.iter();
+        let own = credentials.filter(|credential| credential.tenant.as_deref() == tenant);
+        let files = own.map(|credential| read(&credential.file));
+        let files = files.collect::<Result<_, _>>()?;
+        let mut dummy = File::default();
+        let password = format!("{:032x}", rand::random::<u128>());
+        dummy.set(DUMMY_USER, &password, Scheme::default())?;
+        Ok(Self { files, dummy })
+    }
+}
+
+/// The users of one tenant. A reload replaces them under the running listeners.
+struct PasswordFiles {
+    users: ArcSwap<Users>,
+    checks: Arc<Semaphore>,
+}
+
+/// The password files of each tenant that has a listener with password logins.
+#[derive(Debug, Default)]
+pub(super) struct LoginTable(HashMap<Tenant, Arc<PasswordFiles>>);
+
+/// The password files as they are on disk now. Dropping this changes nothing.
+pub(super) struct PreparedLogins(HashMap<Tenant, (Arc<PasswordFiles>, Users)>);
+
+/// Returns the tenant of a listener whose passwords the gateway checks.
+fn tenant_with_logins(spec: &AnySpec, config: &Config) -> Option<Tenant> {
+    let instance = config
+        .instance(spec.name())
+        .filter(|_| !spec.adapter.shared)?;
+    let has_users = instance.caps.principals.contains(&PrincipalKind::User);
+    let tenant = instance.listener()?.tenant.as_deref();
+    has_users.then(|| tenant.map(Arc::from))
+}
+
+impl LoginTable {
+    /// Reads the password files that `config` needs. This blocks.
+    pub(super) fn prepare(&self, config: &Config) -> Result<PreparedLogins, ComponentError> {
+        let mut prepared = HashMap::new();
+        for spec in &config.components {
+            if let Some(tenant) = tenant_with_logins(spec, config)
+                && !prepared.contains_key(&tenant)
+            {
+                let users = Users::read(config, tenant.as_deref())?;
+                let files = self.0.get(&tenant).cloned().unwrap_or_default();
+                prepared.insert(tenant, (files, users));
+            }
+        }
+        Ok(PreparedLogins(prepared))
+    }
+}
+
+impl PreparedLogins {
+    /// Returns the users who can log in at a component.
+    pub(super) fn of(&self, spec: &AnySpec, config: &Config) -> Arc<dyn Logins> {
+        match tenant_with_logins(spec, config).and_then(|tenant| self.0.get(&tenant)) {
+            Some((files, _)) => Arc::<PasswordFiles>::clone(files),
+            None => Arc::new(()),
+        }
+    }
+
+    /// Applies the files, also to the listeners that keep running.
+    pub(super) fn commit(self) -> LoginTable {
+        let tenants = self.0.into_iter().map(|(tenant, (files, users))| {
+            files.users.store(Arc::new(users));
+            (tenant, files)
+        });
+        LoginTable(tenants.collect())
+    }
+}
+
+impl Default for PasswordFiles {
+    fn default() -> Self {
+        Self {
+            users: ArcSwap::default(),
+            checks: Arc::new(Semaphore::new(MAX_CHECKS)),
+        }
+    }
+}
+
+impl Logins for PasswordFiles {
+    fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(password) = std::str::from_utf8(password) else {
+                return false;
+            };
+            let Ok(permit) = Arc::clone(&self.checks).acquire_owned().await else {
+                return false;
+            };
+            let users = self.users.load_full();
+            let (user, password) = (user.to_owned(), Zeroizing::new(password.to_owned()));
+            let check = spawn_blocking(move || {
+                // The thread holds the permit, because it goes on when the client disconnects.
+                let _permit = permit;
+                match users.files.iter().find(|file| file.contains(&user)) {
+                    Some(file) => file.verify(&user, &password),
+                    None => {
+                        let _: bool = users.dummy.verify(DUMMY_USER, &password);
+                        false
+                    }
+                }
+            });
+            check.await.unwrap_or(false)
+        })
+    }
+
+    fn contains(&self, user: &str) -> bool {
+        let users = self.users.load();
+        users.files.iter().any(|file| file.contains(user))
+    }
+}
+
+impl fmt::Debug for PasswordFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PasswordFiles")
+            .field("files", &self.users.load().files.len())
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_known_user_with_the_right_password_logs_in() {
+        let (mut file, mut dummy) = (File::default(), File::default());
+        file.set("ann", "secret", Scheme::default()).unwrap();
+        dummy.set(DUMMY_USER, "random", Scheme::default()).unwrap();
+        let (logins, files) = (PasswordFiles::default(), vec![file]);
+        logins.users.store(Arc::new(Users { files, dummy }));
+        assert!(logins.verify("ann", b"secret").await);
+        for (user, password) in [
+            ("ann", &b"Secret"[..]),
+            ("bob", b"secret"),
+            (DUMMY_USER, b"random"),
+            ("ann", b"\xff"),
+            ("", b""),
+        ] {
+            assert!(!logins.verify(user, password).await, "{user}");
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! The running routes and components, and their one lifecycle.
+//!
+//! Startup is a reload from an empty configuration. Both have two phases:
+//!
+//! ```text
+//! Planner::prepare    compare, build, bind      may fail, and changes nothing
+//! Topology::commit    switch, stop, start       cannot fail, and waits for no peer
+//! ```
+//!
+//! | In the next configuration, a component | What happens |
+//! | --- | --- |
+//! | is new | It is built, and starts after the routes are active. |
+//! | can follow the change | It keeps running, and applies the change in the commit. |
+//! | cannot follow it | It stops, and its successor starts after that. TCP sockets stay bound. |
+//! | is gone | It stops when the removed routes have delivered their messages to it. |
+//!
+//! `docs/decisions/0036-reload.md` explains the design.
+
+mod component;
+pub mod drain;
+mod logins;
+mod peers;
+mod prepare;
+pub mod route;
+mod routes;
+mod sockets;
+pub mod state;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::{Future, pending};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::Scope;
+use weida_bridge::adapter::{AnyAdapter, AnySpec, InheritedSocket, Process, RoleKind};
+
+use self::component::{Lifetime, RunningComponent};
+use self::drain::DrainPhases;
+use self::logins::LoginTable;
+pub use self::peers::{PeerConnection, Peers};
+pub use self::prepare::{Planner, PrepareError, Prepared};
+pub use self::routes::RouteView;
+use self::routes::{DrainingRoutes, RouteRegistry, serves};
+use self::sockets::ListenerSockets;
+use self::state::State;
+use crate::config::{Config, RouteConfig};
+use crate::persistence::Kept;
+use crate::telemetry::traces::Tracer;
+
+/// What the process has opened before the first configuration starts.
+#[derive(Debug)]
+pub struct TopologyContext {
+    /// What all components share.
+    pub process: Arc<Process>,
+    /// Receives the routes and components after each commit.
+    pub state: Arc<State>,
+    /// The routes' data in the store. Without it, routes keep no spool and no dead letters.
+    pub kept: Option<Arc<Kept>>,
+    /// Records the spans of routes.
+    pub tracer: Arc<Tracer>,
+    /// The sockets of the service manager, by listener name.
+    pub inherited: BTreeMap<String, InheritedSocket>,
+    /// Cancelled when a component stops by itself.
+    pub failed: CancellationToken,
+}
+
+/// Everything that belongs to one configuration.
+#[derive(Default)]
+struct Generation {
+    components: Vec<RunningComponent>,
+    logins: LoginTable,
+    sockets: Arc<ListenerSockets>,
+    /// `None` before the first commit.
+    config: Option<Arc<Config>>,
+}
+
+/// The owner of all routes and components.
+pub struct Topology {
+    state: Arc<State>,
+    routes: Arc<RouteRegistry>,
+    active: Arc<Generation>,
+    /// The components that were told to stop, until their tasks have ended.
+    stopping: Vec<(AnySpec, Lifetime)>,
+    /// The tasks of the components, except those that [stop last](stops_last).
+    components: Scope,
+    /// The tasks that run until the routes are closed.
+    background: Scope,
+    failed: CancellationToken,
+}
+
+/// Returns whether an adapter is the gateway's own end. In a shutdown, its sources stop before all
+/// other components and its sinks after them. See [`DrainPhases`].
+fn stops_last(adapter: &AnyAdapter) -> bool {
+    adapter.end_key.is_some()
+}
+
+/// Returns whether two components have the same role and name, even if their protocols differ.
+fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
+    one.adapter.role == other.adapter.role && one.name() == other.name()
+}
+
+impl Topology {
+    /// Creates a topology without routes and components. Of `config`, it reads only what a reload
+    /// cannot change.
+    #[must_use]
+    pub fn new(config: &Config, cx: TopologyContext) -> Self {
+        let state = cx.state;
+        state.set_roster(cx.process.roster.clone());
+        state.set_pressure(cx.process.pressure.clone());
+        state.set_peers(cx.process.shared());
+        let routes = RouteRegistry::new(config, cx.process, &state, cx.kept, cx.tracer);
+        let registry = Arc::downgrade(&routes);
+        state.set_orphans(move || {
+            let routes = registry.upgrade();
+            routes.map_or_else(Vec::new, |routes| routes.orphaned_spools())
+        });
+        let scope = || Scope::new(&CancellationToken::new(), config.gateway.drain_timeout);
+        Self {
+            state,
+            routes,
+            active: Arc::new(Generation {
+                sockets: Arc::new(ListenerSockets::inherit(cx.inherited)),
+                ..Generation::default()
+            }),
+            stopping: Vec::new(),
+            components: scope(),
+            background: scope(),
+            failed: cx.failed,
+        }
+    }
+
+    /// Returns a planner for the successor of the active configuration. Its result is only valid
+    /// until the next commit.
+    #[must_use]
+    pub fn planner(&self) -> Planner {
+        Planner {
+            routes: Arc::clone(&self.routes),
+            active: Arc::clone(&self.active),
+            metrics: self.state.metrics().clone(),
+        }
+    }
+
+    /// Makes a prepared configuration the active one.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the configuration half applied.
+    pub async fn commit(&mut self, prepared: Prepared) {
+        let Prepared {
+            config,
+            routes,
+            mut components,
+            mut updates,
+            tasks,
+            logins,
+            sockets,
+        } = prepared;
+        join_all(updates.iter_mut().map(|update| update.before_routes())).await;
+
+        // Nothing is awaited from here until the replaced components have been told to stop, so
+        // that they do not serve the next routes under their old ACLs.
+        let logins = logins.commit();
+        let draining = self.routes.activate(&config, routes, &mut self.background);
+        self.stop_replaced(&config, &components, &draining);
+        sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
+
+        join_all(updates.into_iter().map(|update| update.commit())).await;
+        for (index, task) in tasks {
+            let component = &mut components[index];
+            let mut stopping = self.stopping.iter();
+            let predecessor = stopping.rfind(|(old, _)| has_same_name(old, &component.spec));
+            let predecessor = predecessor.map(|(.., lifetime)| lifetime.clone());
+            let scope = match stops_last(&component.spec.adapter) {
+                true => &mut self.background,
+                false => &mut self.components,
+            };
+            component.start(task, predecessor, scope, self.failed.clone());
+        }
+
+        self.state.set_routes(self.routes.active().all().to_vec());
+        self.state.configure(&config);
+        self.state
+            .set_components(components.iter().map(RunningComponent::entry).collect());
+        self.active = Arc::new(Generation {
+            components,
+            logins,
+            sockets,
+            config: Some(config),
+        });
+    }
+
+    /// Stops the active components that are not among `next`.
+    fn stop_replaced(
+        &mut self,
+        config: &Config,
+        next: &[RunningComponent],
+        draining: &DrainingRoutes,
+    ) {
+        let active = self.active.config.as_ref();
+        let acl_changed = active.is_some_and(|active| active.acl != config.acl);
+        self.stopping.retain(|(.., lifetime)| !lifetime.has_ended());
+        for old in &self.active.components {
+            let mut successors = next.iter();
+            match successors.find(|new| new.spec.is_same_component(&old.spec)) {
+                Some(new) if Arc::ptr_eq(&new.handle, &old.handle) => continue,
+                Some(_) => {}
+                None => old.handle.removed(!draining.deliver_to(&old.spec)),
+            }
+            let feeds_active_route = |route: &RouteConfig| {
+                route
+                    .from
+                    .as_ref()
+                    .is_some_and(|from| serves(&old.spec, from))
+            };
+            if acl_changed
+                && old.spec.adapter.role == RoleKind::Listener
+                && config.routes.iter().any(feeds_active_route)
+            {
+                // Its clients must not go on publishing under the old ACL while routes drain.
+                old.lifetime.stop.cancel();
+            } else {
+                draining.stop_after(&old.spec, &old.lifetime.stop, &mut self.components);
+            }
+            self.stopping.push((old.spec.clone(), old.lifetime.clone()));
+        }
+    }
+
+    /// Runs a task until a shutdown stops the sources, which it learns from the token.
+    pub(crate) fn spawn_until_drain<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let phases = self.routes.process().shared::<DrainPhases>();
+        self.background.spawn(task(phases.sources_token()));
+    }
+
+    /// Returns the names of the inherited sockets that no listener has taken.
+    pub(crate) fn unused_sockets(&self) -> Vec<String> {
+        self.active.sockets.unused()
+    }
+
+    /// Waits until a task panics.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(crate) async fn panicked(&mut self) -> JoinError {
+        loop {
+            let ended = tokio::select! {
+                Some(ended) = self.components.join_next() => ended,
+                Some(ended) = self.background.join_next() => ended,
+                else => pending().await,
+            };
+            if let Some(error) = ended.err().filter(JoinError::is_panic) {
+                return error;
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Topology {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Topology")
+            .field("components", &self.active.components.len())
+            .finish_non_exhaustive()
+    }
+}

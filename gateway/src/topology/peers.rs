@@ -1,0 +1,53 @@
+//! The connections to weida peers, as the admin API shows them.
+
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// One connection to a weida peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerConnection {
+    /// The peer's key or local principal, or `None` if it is anonymous.
+    pub peer: Option<String>,
+    /// Whether this gateway opened the connection.
+    pub is_dialled: bool,
+    /// The number of the peer's subscriptions.
+    pub subscriptions: usize,
+    /// The time since the connection opened.
+    pub age: Duration,
+    /// The bytes sent to the peer.
+    pub bytes_sent: u64,
+    /// The bytes received from the peer.
+    pub bytes_received: u64,
+    /// The packets to the peer that were lost.
+    pub lost_packets: u64,
+    /// The round-trip time, unless the transport is local.
+    pub rtt: Option<Duration>,
+}
+
+type List = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
+
+/// Lists the connections to weida peers. The component that owns them finds this value among the
+/// process's shared ones.
+#[derive(Default)]
+pub struct Peers(Mutex<Option<List>>);
+
+impl Peers {
+    /// Returns the open connections.
+    #[must_use]
+    pub fn connections(&self) -> Vec<PeerConnection> {
+        let list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        list.as_ref().map_or_else(Vec::new, |list| list())
+    }
+
+    /// Replaces the function that lists the connections.
+    pub fn set(&self, list: impl Fn() -> Vec<PeerConnection> + Send + 'static) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(list));
+    }
+}
+
+impl fmt::Debug for Peers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Peers").finish_non_exhaustive()
+    }
+}

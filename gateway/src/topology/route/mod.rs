@@ -1,0 +1,353 @@
+//! A running route: its engine, its storage, and its current configuration.
+
+mod peer;
+mod replay;
+pub mod rules;
+pub mod stats;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::GraphNode;
+use weida_bridge::body::Streaming;
+use weida_bridge::engine::{End, Ends, Overflow, RateLimiter, RouteFilter, RouteStore, Span};
+use weida_bridge::metrics::RouteState;
+use weida_bridge::pressure::Level;
+use weida_bridge::{
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, RouteId,
+};
+
+pub use self::peer::{FanOut, Reports, TopicDrops, Upstream};
+use self::replay::Replay;
+use self::rules::Rules;
+use self::stats::RouteStats;
+use crate::config::RouteConfig;
+use crate::persistence::{Kept, Letters, RouteStorage, StorageSettings};
+use crate::telemetry::traces::{Recorder, Tracer};
+
+/// The most replay commands that wait for an earlier one of the same route.
+const MAX_REPLAYS: usize = 16;
+
+/// The parts of a route that outlive its configurations.
+#[derive(Debug)]
+pub struct RouteShared {
+    engine: Engine,
+    storage: Option<Arc<RouteStorage>>,
+    stats: Arc<RouteStats>,
+    reports: Reports,
+    ends: ArcSwapOption<Ends>,
+    replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
+}
+
+impl RouteShared {
+    pub(crate) fn new(config: &RouteConfig, kept: Option<&Kept>) -> Arc<Self> {
+        let storage = kept.map(|kept| kept.route(&config.route.id, !config.route.is_request));
+        let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
+        let (replays, received) = mpsc::channel(MAX_REPLAYS);
+        Arc::new(Self {
+            engine: Engine::new(config.route.id.clone(), store),
+            storage,
+            stats: Arc::default(),
+            reports: Reports::default(),
+            ends: ArcSwapOption::empty(),
+            replays: (replays, Mutex::new(received)),
+        })
+    }
+
+    /// Returns the number of spooled messages and dead letters.
+    pub(crate) fn stored_messages(&self) -> u64 {
+        let letters = self
+            .storage
+            .as_ref()
+            .map_or(0, |storage| storage.letters().held().0);
+        self.engine.counters().spooled + letters as u64
+    }
+
+    /// Runs the route's background work until `stop`. The route closes at `cut` or `stop`.
+    pub(crate) async fn run(self: Arc<Self>, cut: CancellationToken, stop: CancellationToken) {
+        let close = async {
+            let _: Option<()> = stop.run_until_cancelled(cut.cancelled()).await;
+            self.engine.close();
+        };
+        let maintain = async {
+            let Some(storage) = &self.storage else { return };
+            tokio::join!(storage.clean_history(), self.run_replays(storage));
+        };
+        let (engine, maintain) = (self.engine.clone(), stop.run_until_cancelled(maintain));
+        tokio::join!(biased; close, engine.run(stop.clone()), maintain);
+    }
+
+    async fn run_replays(&self, storage: &RouteStorage) {
+        let mut replays = self.replays.1.lock().await;
+        while let Some(replay) = replays.recv().await {
+            if let Some(ends) = self.ends.load_full() {
+                Box::pin(replay.run(storage, &ends)).await;
+            }
+        }
+    }
+}
+
+/// A route under one configuration.
+#[derive(Debug)]
+pub struct RouteHandle {
+    config: RouteConfig,
+    shared: Arc<RouteShared>,
+    ends: Ends,
+    fan_out: OnceLock<Weak<dyn FanOut>>,
+    upstream: OnceLock<Weak<dyn Upstream>>,
+}
+
+#[derive(Debug)]
+struct Filter {
+    rules: Rules,
+    recorder: Recorder,
+}
+
+impl RouteFilter for Filter {
+    fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        let now = envelope.received_at;
+        self.rules.apply(envelope, now)
+    }
+
+    fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
+        self.recorder.begin(envelope)
+    }
+}
+
+impl RouteHandle {
+    /// Prepares a configuration of a route. Nothing changes until it is activated.
+    pub(crate) fn new(
+        config: RouteConfig,
+        shared: Arc<RouteShared>,
+        tenant_rate: Option<Arc<RateLimiter>>,
+    ) -> Arc<Self> {
+        let storage = shared.storage.as_deref();
+        let mut settings = config.settings();
+        settings.tenant_rate = tenant_rate;
+        settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
+        settings.remember = storage.is_some_and(RouteStorage::has_history);
+        settings.streaming = settings.streaming.filter(|_| !settings.remember);
+        let ends = shared.engine.prepare(settings);
+        for (end, reason) in [
+            (End::Source, config.source.until_connected),
+            (End::Sink, config.sink.until_connected),
+        ] {
+            if let Some(reason) = reason {
+                ends.set_state(end, ConnectionState::Reconnecting(reason.into()));
+            }
+        }
+        Arc::new(Self {
+            config,
+            shared,
+            ends,
+            fan_out: OnceLock::new(),
+            upstream: OnceLock::new(),
+        })
+    }
+
+    /// Creates an active route that is not connected to any adapter.
+    #[must_use]
+    pub fn detached(config: RouteConfig, own: GatewayId, kept: Option<&Kept>) -> Arc<Self> {
+        let shared = RouteShared::new(&config, kept);
+        let route = Self::new(config, shared, None);
+        route.link(&[], own, &Arc::default(), None);
+        route.ends.activate();
+        route
+    }
+
+    /// Updates what depends on `all` the routes: loop detection, and the route that carries this
+    /// one's dead letters.
+    pub(crate) fn link(
+        &self,
+        all: &[RouteConfig],
+        own: GatewayId,
+        tracer: &Arc<Tracer>,
+        dead_letter_route: Option<&Self>,
+    ) {
+        let (shared, config) = (&self.shared, &self.config);
+        let rules = Rules::new(config, all, own, Arc::clone(&shared.stats));
+        shared.ends.store(Some(Arc::new(self.ends.clone())));
+        let recorder = Recorder::new(tracer, config);
+        shared
+            .engine
+            .set_filter(Arc::new(Filter { rules, recorder }));
+        if let Some(storage) = &shared.storage {
+            storage.configure(StorageSettings {
+                bounds: config.dead_letter_bounds,
+                forward: dead_letter_route.map(|route| route.ends.clone()),
+                to_weida: config.is_to_peer(),
+            });
+        }
+    }
+
+    /// Returns the route's configuration.
+    #[must_use]
+    pub const fn config(&self) -> &RouteConfig {
+        &self.config
+    }
+
+    /// Returns the route's name.
+    #[must_use]
+    pub fn id(&self) -> &RouteId {
+        &self.config.route.id
+    }
+
+    /// Returns whether this route has the ends of a `removed` one, as after a rename. To
+    /// keep the order, it then starts when that route has drained.
+    pub(crate) fn replaces(&self, removed: &Self) -> bool {
+        let (new, old) = (&self.config, &removed.config);
+        let has_same_ends = new.from == old.from && new.to == old.to;
+        has_same_ends && new.dead_letters_of == old.dead_letters_of && !new.route.is_request
+    }
+
+    /// Returns the route's engine.
+    #[must_use]
+    pub fn engine(&self) -> &Engine {
+        &self.shared.engine
+    }
+
+    /// Returns the source and sink of this configuration.
+    #[must_use]
+    pub const fn ends(&self) -> &Ends {
+        &self.ends
+    }
+
+    /// Returns the counters that the engine does not keep.
+    #[must_use]
+    pub fn stats(&self) -> &Arc<RouteStats> {
+        &self.shared.stats
+    }
+
+    /// Returns the parts that all configurations of the route share.
+    #[must_use]
+    pub const fn shared(&self) -> &Arc<RouteShared> {
+        &self.shared
+    }
+
+    /// Returns the delivery reports that weida pushers have asked for.
+    #[must_use]
+    pub fn reports(&self) -> &Reports {
+        &self.shared.reports
+    }
+
+    /// Returns the route's storage, unless the process has no store.
+    pub(crate) fn storage(&self) -> Option<&RouteStorage> {
+        self.shared.storage.as_deref()
+    }
+
+    /// Returns the route's dead letters, unless the process has no store.
+    #[must_use]
+    pub fn letters(&self) -> Option<&Arc<Letters>> {
+        self.storage().map(RouteStorage::letters)
+    }
+
+    /// Sends dead letters again, and returns how many of `numbers` it found. It skips those whose
+    /// payload was not kept.
+    ///
+    /// A route also keeps what its broker had queued for a filter that no route has any more.
+    /// Such a letter goes through each of `all` routes that now reads its topic, or is skipped.
+    pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
+        let Some(letters) = self.letters() else {
+            return 0;
+        };
+        let may_be_foreign = matches!(self.config.source.node, GraphNode::Broker(_));
+        let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
+        for number in numbers {
+            if !letters.can_replay(number) {
+                continue;
+            }
+            let mut readers = Vec::new();
+            if may_be_foreign {
+                let Ok(Some(letter)) = letters.get(number).await else {
+                    continue;
+                };
+                if letter.error.ends_with(REMOVED_FILTER) {
+                    let source = &self.config.source.node;
+                    readers.extend((0..all.len()).filter(|&index| {
+                        let route = &all[index];
+                        route.config.source.node.is(source)
+                            && !route.config.route.is_request
+                            && route.config.reads(&letter.topic)
+                    }));
+                    if readers.is_empty() {
+                        continue;
+                    }
+                }
+            }
+            by_readers.entry(readers).or_default().push(number);
+        }
+        let start = |(readers, numbers): (Vec<usize>, Vec<u64>)| {
+            let through = readers.iter().map(|&index| all[index].ends.clone());
+            self.start_replay(
+                numbers.len(),
+                Replay::DeadLetters(numbers, through.collect()),
+            )
+        };
+        by_readers.into_iter().map(start).sum()
+    }
+
+    /// Sends the messages delivered in the last `period` again, and returns how many there are.
+    pub(crate) async fn replay_since(&self, period: Duration) -> usize {
+        let Some(storage) = self.storage() else {
+            return 0;
+        };
+        let numbers = storage.delivered_within(period).await;
+        self.start_replay(numbers.len(), Replay::History(numbers))
+    }
+
+    fn start_replay(&self, count: usize, replay: Replay) -> usize {
+        let is_started = count > 0 && self.shared.replays.0.try_send(replay).is_ok();
+        if is_started { count } else { 0 }
+    }
+
+    /// Returns the most messages that the route holds in memory.
+    pub(crate) fn places(&self) -> usize {
+        let config = &self.config;
+        config.buffer.0.saturating_add(config.max_in_flight)
+    }
+
+    /// Shrinks the route's buffer while memory is short.
+    pub(crate) fn set_pressure(&self, level: Level) {
+        let limit = match (level, self.config.overflow) {
+            (Level::None, _) => None,
+            // A lower limit would make `drop-oldest` discard what is already queued.
+            (Level::High, _) | (Level::Full, Overflow::DropOldest) => {
+                Some(self.places().div_ceil(2))
+            }
+            (Level::Full, _) => Some(0),
+        };
+        self.engine().set_memory_limit(limit);
+    }
+
+    /// Returns the size of the largest payload.
+    #[must_use]
+    pub fn max_message_bytes(&self) -> usize {
+        self.config.route.max_message_bytes
+    }
+
+    /// Returns the limits for streamed bodies, if the route accepts them.
+    #[must_use]
+    pub fn streaming(&self) -> Option<&Streaming> {
+        self.ends.streaming()
+    }
+
+    /// Returns the age of the oldest message in memory or in the spool.
+    #[must_use]
+    pub fn oldest_age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.engine().oldest().unwrap_or(now))
+    }
+
+    /// Returns the route's state, and why it is not delivering.
+    #[must_use]
+    pub fn state(&self, now: Instant) -> (RouteState, Option<Reason>) {
+        let status = self.engine().status(now);
+        (status.state, status.reason)
+    }
+}

@@ -1,0 +1,146 @@
+//! The checks and changes that a route applies to a message before it is queued.
+//!
+//! They depend only on the message and the configuration, so they run in the source's task,
+//! outside the route's lock.
+
+mod loops;
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use weida_bridge::{
+    DropCause, Envelope, GatewayId, MetaNames, Outcome, Reason, Refusal, ReservedNames, Route,
+    Template, WEIDA,
+};
+
+use self::loops::LoopGuard;
+use super::stats::RouteStats;
+use crate::config::{Condition, HeaderChanges, RouteConfig};
+
+/// The loop detection, `where` conditions, limits and header changes of one route.
+#[derive(Debug)]
+pub struct Rules {
+    route: Route,
+    loops: LoopGuard,
+    conditions: Vec<Condition>,
+    headers: HeaderChanges,
+    removed_headers: MetaNames,
+    ordering_key: Option<Template>,
+    /// Set only if the operator lowered the limit for weida destinations.
+    max_topic_bytes: Option<usize>,
+}
+
+impl Rules {
+    /// Builds the rules of `config`, which is one of `all` the routes of gateway `own`.
+    ///
+    /// Loop detection depends on the other routes, so the rules must be rebuilt when they change.
+    #[must_use]
+    pub fn new(
+        config: &RouteConfig,
+        all: &[RouteConfig],
+        own: GatewayId,
+        stats: Arc<RouteStats>,
+    ) -> Self {
+        let headers = &config.options.headers;
+        Self {
+            route: config.route.clone(),
+            loops: LoopGuard::new(config, all, own, stats),
+            conditions: config.options.conditions.clone(),
+            headers: headers.clone(),
+            removed_headers: headers.remove.iter().map(String::as_str).collect(),
+            ordering_key: config.ordering_key.clone(),
+            max_topic_bytes: config
+                .sink
+                .max_topic_bytes
+                .filter(|max| *max < WEIDA.longest()),
+        }
+    }
+
+    /// Checks a message, marks it as having passed this route, and changes its headers.
+    ///
+    /// # Errors
+    /// The outcome of a message that the route must not deliver, and the reason.
+    pub fn apply(&self, envelope: &mut Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
+        // A message that the route does not want must not become one of its dead letters.
+        let holds = |condition| holds(condition, envelope);
+        if !self.conditions.iter().all(holds) {
+            let reason = "a `where` condition does not match";
+            return Err((Outcome::Filtered, reason.into()));
+        }
+        let entered = self.loops.enter(&self.route, envelope);
+        if matches!(entered, Err((Outcome::Filtered, _))) {
+            return entered;
+        }
+        // A replay skips these rules, so a dead letter must have its final headers already.
+        let keyed = self.set_ordering_key(envelope);
+        self.change_headers(envelope)?;
+        entered.and(keyed)?;
+        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the payload has {size} bytes; `max_message_bytes` is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason.into()));
+        }
+        if envelope.is_expired(now) {
+            return Err((Outcome::Expired, "the message has expired".into()));
+        }
+        self.check_topic_length(envelope)
+    }
+
+    fn set_ordering_key(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        let Some(template) = &self.ordering_key else {
+            return Ok(());
+        };
+        let key = self.route.render(template, envelope).map_err(|error| {
+            let reason = format!("cannot build the ordering key `{template}`: {error}");
+            (Outcome::Dropped(error.cause()), reason.into())
+        })?;
+        envelope.ordering_key = Some(key.into());
+        Ok(())
+    }
+
+    fn change_headers(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        let HeaderChanges {
+            set,
+            remove,
+            content_type,
+        } = &self.headers;
+        if let Some(content_type) = content_type {
+            envelope.content_type = Some(content_type.as_str().into());
+        }
+        if remove.is_empty() && set.is_empty() {
+            return Ok(());
+        }
+        envelope
+            .meta
+            .retain(|name, _| !self.removed_headers.contains(name) && !set.contains_key(name));
+        for (name, value) in set {
+            envelope.meta.push(name, value).map_err(|error| {
+                let reason = format!("cannot set header `{name}`: {error}");
+                (Outcome::Dropped(DropCause::MetaTooLarge), reason.into())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_topic_length(&self, envelope: &Envelope) -> Result<(), (Outcome, Reason)> {
+        let Some(limit) = self.max_topic_bytes else {
+            return Ok(());
+        };
+        let name = self.route.destination_name(envelope, &ReservedNames::NONE);
+        let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason.into()))?;
+        let size = name.len();
+        if size > limit {
+            let reason = format!("the topic has {size} bytes; `limits.max_topic_bytes` is {limit}");
+            return Err((Outcome::Dropped(DropCause::NameTooLong), reason.into()));
+        }
+        Ok(())
+    }
+}
+
+fn holds(condition: &Condition, envelope: &Envelope) -> bool {
+    let has_type = |wanted| envelope.content_type.as_deref() == Some(wanted);
+    condition.content_type.as_deref().is_none_or(has_type)
+        && condition
+            .max_payload
+            .is_none_or(|max| envelope.payload.len() <= max.get())
+}

@@ -1,0 +1,356 @@
+//! Loop detection, as rule 8 of `docs/delivery.md` defines it.
+//!
+//! Every route adds an 8-byte mark to a message:
+//!
+//! ```text
+//! | route: 5 bytes of SHA-256(gateway, route name) | origin: 3 bytes of a hash of the topic |
+//! ```
+//!
+//! A message that carries the route's own mark is a loop. That alone would let a two-way bridge
+//! write each message back to its origin once, so a route also filters a message that its
+//! destination already has:
+//!
+//! - An *echo* would be written to where a route that it has passed reads it.
+//! - In a *mesh* of bridges, a route from the message's origin delivers it to the same destination.
+//!
+//! The origin hash tells these from a new message that only copied another's headers. Where the
+//! configuration does not show that the destination has a message, the route delivers it.
+
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+use weida_bridge::adapter::Subscriptions;
+use weida_bridge::{
+    Captures, DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, ReservedNames, Route,
+    RouteId, Space, Topic, TopicMapping, Via,
+};
+
+use crate::config::RouteConfig;
+use crate::topology::route::stats::{LoopKind, RouteStats};
+
+/// The bits of a mark that hold the origin hash.
+const ORIGIN_MASK: u64 = 0x00ff_ffff;
+
+/// The part of a mark that identifies a route of a gateway.
+#[derive(Debug, Clone, Copy)]
+struct RouteMark(u64);
+
+impl RouteMark {
+    fn new(gateway: GatewayId, route: &RouteId) -> Self {
+        let digest = Sha256::new_with_prefix(gateway.0).chain_update(route.as_str());
+        let [a, b, c, d, e, ..]: [u8; 32] = digest.finalize().into();
+        Self(u64::from_be_bytes([a, b, c, d, e, 0, 0, 0]))
+    }
+
+    const fn with_origin(self, origin: u64) -> GatewayId {
+        GatewayId((self.0 | origin).to_be_bytes())
+    }
+
+    const fn is_in(self, mark: GatewayId) -> bool {
+        u64::from_be_bytes(mark.0) & !ORIGIN_MASK == self.0
+    }
+
+    /// Returns the origin hash that this route recorded, if the message has passed it.
+    fn origin(self, via: &Via) -> Option<u64> {
+        let mark = via.as_slice().iter().find(|mark| self.is_in(**mark))?;
+        Some(u64::from_be_bytes(mark.0) & ORIGIN_MASK)
+    }
+
+    fn remove(self, via: &mut Via) {
+        via.retain(|mark| !self.is_in(mark));
+    }
+}
+
+/// Hashes where a message was published. FNV-1a, because marks outlive the process.
+fn origin_hash(exchange: &str, topic: &str) -> u64 {
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    let hash = exchange.bytes().fold(0xcbf2_9ce4_8422_2325, step);
+    let hash = topic.bytes().fold(step(hash, 0), step);
+    (hash ^ (hash >> 24) ^ (hash >> 48)) & ORIGIN_MASK
+}
+
+/// The loop detection of one route.
+#[derive(Debug)]
+pub(super) struct LoopGuard {
+    mark: RouteMark,
+    max_hops: usize,
+    /// False if no other route can use the origin hash.
+    records_origin: bool,
+    /// The header that names the exchange to which a message was published.
+    exchange_header: Option<&'static str>,
+    /// The exchange that this route publishes to; empty for other destinations.
+    exchange: Box<str>,
+    /// The routes that may read what this one writes.
+    readers: Vec<Reader>,
+    /// The routes that feed this one and have a sibling with this route's destination.
+    mesh: Vec<MeshFeeder>,
+    /// The route whose dead letters this one forwards.
+    dead_letters_of: Option<RouteMark>,
+    stats: Arc<RouteStats>,
+}
+
+impl LoopGuard {
+    pub(super) fn new(
+        config: &RouteConfig,
+        all: &[RouteConfig],
+        own: GatewayId,
+        stats: Arc<RouteStats>,
+    ) -> Self {
+        let dead_letters_of = config.dead_letters_of.clone();
+        let prefix = literal_prefix(&config.route);
+        let readers = all.iter().filter(|other| match &dead_letters_of {
+            Some(route) => other.route.id == *route,
+            None => other.route.id != config.route.id,
+        });
+        Self {
+            mark: RouteMark::new(own, &config.route.id),
+            max_hops: config.options.max_hops.get(),
+            records_origin: all.iter().any(|other| {
+                other.sink.node.is(&config.source.node) || other.source.node.is(&config.sink.node)
+            }),
+            exchange_header: config.source.namespace_header,
+            exchange: config.sink.namespace.clone().unwrap_or_default(),
+            readers: readers
+                .filter_map(|reader| Reader::new(reader, config, &prefix, own))
+                .collect(),
+            mesh: mesh_feeders(config, all, own),
+            dead_letters_of: dead_letters_of.map(|route| RouteMark::new(own, &route)),
+            stats,
+        }
+    }
+
+    /// Checks a message that enters `route`, and marks it.
+    pub(super) fn enter(
+        &self,
+        route: &Route,
+        envelope: &mut Envelope,
+    ) -> Result<(), (Outcome, Reason)> {
+        if let Some(failed_route) = self.dead_letters_of {
+            self.mark_dead_letter(failed_route, route, envelope);
+            return Ok(());
+        }
+        let hops = envelope.via.len();
+        if hops > 0
+            && let Some(reason) = self.suppression(route, envelope)
+        {
+            self.stats.loop_suppressed(LoopKind::Via);
+            return Err((Outcome::Filtered, reason.into()));
+        }
+        let mark = self.mark.with_origin(self.origin(envelope));
+        if hops > self.max_hops || envelope.via.push(mark).is_err() {
+            self.stats.loop_suppressed(LoopKind::Hops);
+            let limit = self.max_hops;
+            let reason = format!("the message has passed {hops} routes; `max_hops` is {limit}");
+            return Err((Outcome::Dropped(DropCause::Loop), reason.into()));
+        }
+        Ok(())
+    }
+
+    fn origin(&self, envelope: &Envelope) -> u64 {
+        if !self.records_origin {
+            return 0;
+        }
+        let exchange = self
+            .exchange_header
+            .and_then(|name| envelope.meta.get(name));
+        origin_hash(exchange.unwrap_or(""), envelope.topic.as_str())
+    }
+
+    /// Returns why the message must not be delivered again.
+    fn suppression(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
+        if self.mark.origin(&envelope.via).is_some() {
+            return Some("the message has already passed this route");
+        }
+        if self.mesh.iter().any(|feeder| feeder.brought(envelope)) {
+            return Some("another route delivers the message from its origin");
+        }
+        let is_echo = self.readers.iter().any(|reader| {
+            reader.mark.origin(&envelope.via).is_some_and(|origin| {
+                destination_name(route, envelope)
+                    .is_some_and(|name| reader.is_echo(origin, &self.exchange, &name, envelope))
+            })
+        });
+        is_echo.then_some("the message came from this destination")
+    }
+
+    /// Removes the mark of the route that failed, so that a dead letter that is moved back is a
+    /// new attempt. If that route reads the dead-letter destination itself, the letter gets the
+    /// mark instead, or it would circle.
+    fn mark_dead_letter(&self, failed_route: RouteMark, route: &Route, envelope: &mut Envelope) {
+        let origin = failed_route.origin(&envelope.via);
+        failed_route.remove(&mut envelope.via);
+        let is_read_back = self.readers.first().is_some_and(|reader| {
+            destination_name(route, envelope).is_some_and(|name| {
+                reader.reads(&name) || origin == Some(origin_hash(&self.exchange, &name))
+            })
+        });
+        let mark = failed_route.with_origin(origin.unwrap_or(0));
+        if is_read_back && envelope.via.push(mark).is_err() {
+            envelope.via = Via::claimed([mark]);
+        }
+    }
+}
+
+/// Renders a name. The sink rejects a message for which this fails.
+fn destination_name(route: &Route, envelope: &Envelope) -> Option<String> {
+    route.destination_name(envelope, &ReservedNames::NONE).ok()
+}
+
+/// Returns the leading segments that all names at the route's destination share.
+fn literal_prefix(route: &Route) -> String {
+    if route.topic_mapping != TopicMapping::default() {
+        return String::new();
+    }
+    let filter = route.filters.first().map_or("", String::as_str);
+    let any_message = Captures::new(route.source_syntax, filter, filter);
+    route.topic.literal_prefix(&any_message)
+}
+
+/// A route whose source is at another route's destination.
+#[derive(Debug)]
+struct Reader {
+    mark: RouteMark,
+    route: Route,
+    /// The names that the reader is known to receive.
+    filters: Vec<String>,
+    /// The broker may have bindings or stream subjects that the configuration does not show.
+    may_read_more: bool,
+}
+
+impl Reader {
+    /// Returns `None` if `reader` cannot receive what `writer` sends under names that start with
+    /// `prefix`.
+    fn new(
+        reader: &RouteConfig,
+        writer: &RouteConfig,
+        prefix: &str,
+        own: GatewayId,
+    ) -> Option<Self> {
+        if !reader.source.node.is(&writer.sink.node) {
+            return None;
+        }
+        let found = reader
+            .from
+            .as_ref()?
+            .subscriptions(&reader.source, &writer.to)?;
+        let Subscriptions {
+            filters,
+            may_read_more,
+        } = found;
+        let syntax = reader.route.source_syntax;
+        let overlaps = |filter: &String| may_match_prefix(syntax, filter, prefix);
+        (may_read_more || filters.iter().any(overlaps)).then(|| Self {
+            mark: RouteMark::new(own, &reader.route.id),
+            route: reader.route.clone(),
+            filters,
+            may_read_more,
+        })
+    }
+
+    fn reads(&self, name: &str) -> bool {
+        let syntax = self.route.source_syntax;
+        self.filters
+            .iter()
+            .any(|filter| syntax.subscribes(filter, name))
+    }
+
+    /// Returns whether publishing `envelope` as `name` gives this reader a message again that it
+    /// received with the hash `origin`.
+    fn is_echo(&self, origin: u64, exchange: &str, name: &str, envelope: &Envelope) -> bool {
+        if origin == origin_hash(exchange, name) {
+            return self.may_read_more || self.reads(name);
+        }
+        // If the two routes undo each other's renaming, an echo has its original name, so this is
+        // a new message with copied headers. If they do not, only a fixed prefix can show that.
+        self.reads(name) && self.may_have_written(envelope) && !self.renames_back(name, envelope)
+    }
+
+    /// Returns false if this reader was the message's last route, but cannot have given it its
+    /// current topic.
+    fn may_have_written(&self, envelope: &Envelope) -> bool {
+        let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
+        let separator = self.route.topic.space().separator();
+        !last.is_some_and(|mark| self.mark.is_in(*mark))
+            || topic.syntax().separator() != separator
+            || format!("{}{separator}", topic.as_str()).starts_with(&literal_prefix(&self.route))
+    }
+
+    /// Returns whether this reader maps `name` to the current topic of `envelope`.
+    fn renames_back(&self, name: &str, envelope: &Envelope) -> bool {
+        let mut returned = envelope.clone();
+        returned.topic = Topic::new(self.route.source_syntax, name);
+        destination_name(&self.route, &returned).is_some_and(|renamed| {
+            let (syntax, topic) = (self.route.topic.space().unbounded(), &envelope.topic);
+            renamed == topic.as_str()
+                || syntax.name_to(topic.syntax(), &renamed).as_deref() == Ok(topic.as_str())
+        })
+    }
+}
+
+/// Returns whether `filter` may match a name that starts with the whole segments of `prefix`.
+fn may_match_prefix(syntax: &Space, filter: &str, prefix: &str) -> bool {
+    let [one, rest] = syntax.wildcards();
+    let segments = prefix.split_terminator(syntax.separator());
+    filter.is_empty()
+        || (syntax.split(filter).zip(segments))
+            .take_while(|(pattern, _)| Some(*pattern) != rest)
+            .all(|(pattern, segment)| Some(pattern) == one || pattern == segment)
+}
+
+/// A route that brings messages to a bridge's source, while its sibling takes the same messages
+/// directly to the bridge's destination.
+#[derive(Debug)]
+struct MeshFeeder {
+    mark: RouteMark,
+    syntax: &'static Space,
+    exchange: Box<str>,
+}
+
+impl MeshFeeder {
+    /// Returns whether this route brought the message, under the topic that it still has.
+    fn brought(&self, envelope: &Envelope) -> bool {
+        self.mark.origin(&envelope.via).is_some_and(|origin| {
+            let name = envelope.topic.to_syntax(self.syntax);
+            name.is_ok_and(|name| origin_hash(&self.exchange, &name) == origin)
+        })
+    }
+}
+
+/// Finds the feeders of `config`, if it is one direction of a two-way bridge that keeps topics.
+fn mesh_feeders(config: &RouteConfig, all: &[RouteConfig], own: GatewayId) -> Vec<MeshFeeder> {
+    let keeps_topics =
+        |route: &Route| route.topic.is_identity() && route.topic_mapping == TopicMapping::default();
+    let is_reliable = |other: &RouteConfig| other.route.delivery == DeliveryClass::AtLeastOnce;
+    let is_reverse = |other: &RouteConfig| {
+        other.source.node.is(&config.sink.node) && other.sink.node.is(&config.source.node)
+    };
+    if !keeps_topics(&config.route) || !all.iter().any(is_reverse) {
+        return Vec::new();
+    }
+    let is_shortcut = |other: &&RouteConfig| {
+        other.source.node != config.source.node
+            && other.to == config.to
+            && keeps_topics(&other.route)
+            && other.options.conditions.is_empty()
+            && other.options.headers == config.options.headers
+    };
+    let shortcuts: Vec<&RouteConfig> = all.iter().filter(is_shortcut).collect();
+    let has_shortcut = |feeder: &&RouteConfig| {
+        let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
+        feeder.sink.node.is(&config.source.node)
+            && shortcuts.iter().any(|shortcut| {
+                feeder
+                    .from
+                    .as_ref()
+                    .zip(shortcut.from.as_ref())
+                    .is_some_and(|(one, other)| one.receives_same(other))
+                    && (is_reliable(shortcut) || !detour_is_reliable)
+            })
+    };
+    let feeder = |feeder: &RouteConfig| MeshFeeder {
+        mark: RouteMark::new(own, &feeder.route.id),
+        syntax: feeder.route.source_syntax,
+        exchange: feeder.source.namespace.clone().unwrap_or_default(),
+    };
+    all.iter().filter(has_shortcut).map(feeder).collect()
+}

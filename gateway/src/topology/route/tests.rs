@@ -1,0 +1,337 @@
+//! Spools, dead letters and histories, through a route's handles.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::{
+    AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, GatewaySettings,
+    GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
+use weida_bridge::store::MemoryStore;
+use weida_bridge::{Adapter, ComponentContext};
+use weida_bridge::{
+    ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
+    SourceHandle, Topic, WEIDA,
+};
+
+use super::RouteHandle;
+use crate::config::{Input, load_text};
+use crate::persistence::Kept;
+use crate::persistence::tests::Disk;
+
+const SECOND: Duration = Duration::from_secs(1);
+const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
+const SPILL: &str = "overflow = \"spill\"";
+
+/// A broker that is only configured. The tests take its route ends.
+struct TestBroker;
+
+#[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
+struct TestSource {
+    topic: String,
+}
+
+impl Adapter for TestBroker {
+    const PROTOCOL: &'static str = "test";
+    const TITLE: &'static str = "test";
+    const SCHEMES: &'static [&'static str] = &["test"];
+
+    type Role = BrokerConfig;
+    type Options = Empty;
+    type Source = TestSource;
+    type Sink = Empty;
+    type Component = ();
+
+    fn check_instance(
+        _: &mut Instance<Self>,
+        _: &GatewaySettings,
+        _: &mut Diagnostics,
+    ) -> InstanceCaps {
+        InstanceCaps::default()
+    }
+
+    fn source_caps(
+        source: &mut TestSource,
+        _: &EndContext<'_, Self>,
+        _: &mut Diagnostics,
+    ) -> SourceCaps {
+        SourceCaps {
+            filters: vec![source.topic.clone()],
+            dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
+            node: GraphNode::Broker("a".into()),
+            ..SourceCaps::new(&WEIDA)
+        }
+    }
+
+    fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
+        SinkCaps {
+            until_connected: Some("not connected"),
+            ..SinkCaps::new(&WEIDA)
+        }
+    }
+
+    async fn build(
+        _: &ComponentSpec<Self>,
+        _: ComponentContext,
+    ) -> Result<((), Task), ComponentError> {
+        Err(ComponentError::new("the tests do not run it"))
+    }
+}
+
+/// A route between two brokers, whose destination is not connected at first.
+struct Route {
+    handle: Arc<RouteHandle>,
+    source: SourceHandle,
+    sink: SinkHandle,
+    _task: JoinSet<()>,
+}
+
+async fn open(disk: &Disk) -> Kept {
+    let kept = Kept::load(disk.store(), CancellationToken::new());
+    kept.await.unwrap()
+}
+
+impl Route {
+    fn new(kept: &Kept, name: &str, keys: &str) -> Self {
+        Self::with_filter(kept, name, "*", keys)
+    }
+
+    fn with_filter(kept: &Kept, name: &str, filter: &str, keys: &str) -> Self {
+        let text = format!(
+            r#"
+            gateway.data_dir = "data"
+            broker = [{{ name = "a", url = "test://a" }}, {{ name = "b", url = "test://b" }}]
+            [[route]]
+            name = "{name}"
+            from = {{ broker = "a", topic = "{filter}" }}
+            to = {{ broker = "b" }}
+            {keys}
+            "#
+        );
+        let input = Input {
+            adapters: vec![AnyAdapter::new::<TestBroker>()],
+            ..Input::default()
+        };
+        let loaded = load_text(&input, text);
+        let config = loaded.unwrap().0.routes.remove(0);
+        let handle = RouteHandle::detached(config, GatewayId([1; 8]), Some(kept));
+        let (mut task, never) = (JoinSet::new(), CancellationToken::new());
+        task.spawn(Arc::clone(handle.shared()).run(never.clone(), never));
+        Self {
+            source: handle.ends().source(),
+            sink: handle.ends().sink().unwrap(),
+            handle,
+            _task: task,
+        }
+    }
+
+    /// Sends messages of 1,000 equal bytes, and returns how many are still unacknowledged.
+    async fn send(&mut self, topic: &str, numbers: impl IntoIterator<Item = u8>) -> usize {
+        for number in numbers {
+            let (topic, payload) = (Topic::new(&WEIDA, topic), vec![number; 1000].into());
+            let mut envelope = Envelope::new(topic, payload, Instant::now());
+            envelope.redeliverable = true;
+            self.source.push(Some(number.into()), envelope);
+            self.unacknowledged().await;
+        }
+        self.unacknowledged().await
+    }
+
+    async fn unacknowledged(&mut self) -> usize {
+        let mut acks = Vec::new();
+        while timeout(SECOND, self.source.acks(&mut acks)).await.is_ok() {}
+        self.source.outstanding()
+    }
+
+    /// Connects, and answers every message with `outcome` until no more arrive.
+    async fn answer(&mut self, outcome: Outcome) -> Vec<u8> {
+        self.sink.set_state(ConnectionState::Connected);
+        let (mut batch, mut all) = (Vec::new(), Vec::new());
+        while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
+            .await
+            .is_ok()
+        {
+            for delivery in batch.drain(..) {
+                all.push(delivery.envelope.payload[0]);
+                self.sink.complete([(delivery.id, outcome.clone())]);
+            }
+        }
+        assert_eq!(self.handle.engine().counters().difference(), 0);
+        all
+    }
+
+    async fn letters(&self) -> Vec<u8> {
+        let letters = self.handle.letters().unwrap().list(None, 100).await;
+        letters
+            .unwrap()
+            .iter()
+            .map(|dead| dead.payload[0])
+            .collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
+    let disk = Disk::new();
+    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    assert_eq!(route.send("t", 1..=3).await, 0);
+    disk.damage_first(b'P').await;
+    assert_eq!(route.answer(Outcome::Receipt).await, [2, 3]);
+    let dropped = route.handle.engine().counters().dropped;
+    assert_eq!(dropped.of(DropCause::Internal), 1);
+    assert_eq!((disk.rows(b'P').await, disk.rows(b'X').await), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_acknowledges_nothing_until_it_has_room() {
+    let disk = Disk::new();
+    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    disk.full(true);
+    assert_eq!(route.send("t", 1..=3).await, 3);
+    disk.full(false);
+    assert_eq!(route.unacknowledged().await, 0);
+    drop(route);
+
+    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    assert_eq!(route.answer(Outcome::Receipt).await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_tenant_quota_blocks_only_that_tenant() {
+    let tenant: Arc<str> = "small".into();
+    let kept = open(&Disk::new())
+        .await
+        .shared_by([(Arc::clone(&tenant), 3500)]);
+    let [mut limited, mut other] = ["limited", "other"].map(|name| Route::new(&kept, name, SPILL));
+    kept.belongs(limited.handle.id(), Some(&tenant));
+    assert_eq!(limited.send("t", 1..=5).await, 2);
+    assert_eq!(other.send("t", 1..=5).await, 0);
+    assert_eq!(limited.answer(Outcome::Receipt).await, [1, 2, 3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replayed_dead_letter_is_removed_or_replaced_once() {
+    let disk = Disk::new();
+    let mut route = Route::new(&open(&disk).await, "r", SPILL);
+    route.send("t", 1..=2).await;
+    route.answer(REJECTED).await;
+    assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
+    for (outcome, rows) in [(REJECTED, 2), (Outcome::Receipt, 0)] {
+        let numbers = route.handle.letters().unwrap().numbers();
+        assert_eq!(route.handle.replay(numbers, &[]).await, 2);
+        assert_eq!(route.answer(outcome).await, [1, 2]);
+        assert_eq!(
+            (route.letters().await.len(), disk.rows(b'D').await),
+            (rows, rows)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_without_its_payload_is_not_replayed() {
+    let mut route = Route::new(&open(&Disk::new()).await, "r", "");
+    let remains = Envelope::new(Topic::default(), Vec::new().into(), Instant::now());
+    route
+        .source
+        .reject(Some(1), remains, DropCause::TooLarge, "not kept");
+    assert_eq!(route.unacknowledged().await, 0);
+    let letters = route.handle.letters().unwrap();
+    assert_eq!(route.handle.replay(letters.numbers(), &[]).await, 0);
+    assert_eq!(letters.held().0, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_removed_filter_is_replayed_to_the_routes_that_read_it() {
+    let disk = Disk::new();
+    let kept = open(&disk).await;
+    let mut keeper = Route::with_filter(&kept, "keeper", "other.#", "");
+    let mut reader = Route::with_filter(&kept, "reader", "plant.#", "");
+    let mut archive = Route::with_filter(&kept, "archive", "#", "");
+    let picky = Route::with_filter(&kept, "picky", "#", "where = [{ max_payload = '1B' }]");
+    let orphan = Envelope::new(
+        Topic::new(&WEIDA, "plant.1"),
+        vec![7, 0].into(),
+        Instant::now(),
+    );
+    keeper
+        .source
+        .reject(Some(7), orphan, DropCause::BadName, REMOVED_FILTER);
+    assert_eq!(keeper.unacknowledged().await, 0);
+    let numbers = keeper.handle.letters().unwrap().numbers();
+    let all = [&keeper, &reader, &archive, &picky].map(|route| Arc::clone(&route.handle));
+    assert_eq!(keeper.handle.replay(numbers.clone(), &all[..1]).await, 0);
+    assert_eq!(keeper.handle.replay(numbers, &all).await, 1);
+    assert_eq!(archive.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(disk.rows(b'D').await, 1);
+    assert_eq!(reader.answer(Outcome::Receipt).await, [7]);
+    assert_eq!(disk.rows(b'D').await, 0);
+    assert_eq!(keeper.handle.engine().counters().received, 1);
+    assert!(keeper.letters().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn filter_applies_to_a_message_that_its_adapter_rejects() {
+    let keys = "where = [{ max_payload = '1B' }]";
+    let mut route = Route::new(&open(&Disk::new()).await, "r", keys);
+    for payload in [vec![1], vec![2, 2]] {
+        let remains = Envelope::new(Topic::default(), payload.into(), Instant::now());
+        route
+            .source
+            .reject(Some(1), remains, DropCause::MetaTooLarge, "");
+    }
+    assert_eq!(route.unacknowledged().await, 0);
+    assert_eq!(route.letters().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_dead_letter_queue_follows_on_full() {
+    for (on_full, letters, waiting) in [
+        // This source's default evicts from the topic with the most letters.
+        ("", [1, 3, 4], 0),
+        (", on_full = \"drop-oldest\"", [2, 3, 4], 0),
+        (", on_full = \"block\"", [1, 2, 3], 1),
+    ] {
+        let keys = format!("dead_letter = {{ max_messages = 3{on_full} }}");
+        let mut route = Route::new(&open(&Disk::new()).await, "r", &keys);
+        route.send("quiet", [1]).await;
+        route.send("noisy", 2..=4).await;
+        route.answer(REJECTED).await;
+        assert_eq!(route.letters().await, letters, "{keys}");
+        assert_eq!(route.unacknowledged().await, waiting, "{keys}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_gives_way_to_a_spool_when_the_store_is_full() {
+    let store = Arc::new(MemoryStore::new(u64::MAX, 10_000));
+    let kept = Kept::load(store, CancellationToken::new()).await.unwrap();
+    let kept = kept.remembering(SECOND * 3600);
+    let mut delivering = Route::new(&kept, "delivering", "");
+    delivering.send("t", 1..=8).await;
+    delivering.answer(Outcome::Receipt).await;
+    let history = delivering.handle.storage().unwrap();
+    assert_eq!(history.delivered_within(SECOND * 3600).await.len(), 8);
+
+    let mut spilling = Route::new(&kept, "spilling", SPILL);
+    spilling.send("t", 1..=5).await;
+    sleep(SECOND * 5).await;
+    assert_eq!(spilling.unacknowledged().await, 0);
+    assert!(history.delivered_within(SECOND * 3600).await.len() <= 4);
+    assert_eq!(spilling.answer(Outcome::Receipt).await, [1, 2, 3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivered_messages_can_be_replayed_within_the_window() {
+    let disk = Disk::new();
+    let mut route = Route::new(&open(&disk).await.remembering(SECOND * 60), "r", "");
+    route.send("t", 1..=2).await;
+    route.answer(Outcome::Receipt).await;
+    assert_eq!(route.handle.replay_since(SECOND * 30).await, 2);
+    assert_eq!(route.answer(Outcome::Receipt).await, [1, 2]);
+    sleep(SECOND * 70).await;
+    assert_eq!(disk.rows(b'H').await, 0);
+}

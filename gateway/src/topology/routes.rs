@@ -1,0 +1,410 @@
+//! The routes of the process across configurations.
+//!
+//! | In the next configuration, a route is | What happens |
+//! | --- | --- |
+//! | unchanged | Nothing. |
+//! | renewed | Its engine gets new settings and handles, and keeps its messages. |
+//! | removed | It has `drain_timeout` to deliver its messages, and is then closed. |
+//! | renamed | The same, and the route with the new name starts after that. |
+
+use std::any::Any;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use weida_bridge::adapter::{AnyEnd, AnySpec, Process};
+use weida_bridge::engine::{Ends, Rate, RateLimiter};
+use weida_bridge::{
+    ComponentContext, Fabric, FabricError, Refusal, RouteId, Scope, SinkHandle, SourceHandle,
+    TurnedAway,
+};
+use weida_core::Filter;
+
+use super::route::{RouteHandle, RouteShared};
+use super::state::State;
+use crate::config::{Config, DEAD_SUFFIX, DeadLetterTo, RouteConfig};
+use crate::persistence::Kept;
+use crate::telemetry::traces::Tracer;
+
+/// How long a removed route may take to spool the messages that it could not deliver.
+const LAST_WRITES: Duration = Duration::from_secs(1);
+
+/// All routes that the process has had, and those that are active.
+#[derive(Debug)]
+pub(super) struct RouteRegistry {
+    process: Arc<Process>,
+    state: Weak<State>,
+    kept: Option<Arc<Kept>>,
+    tracer: Arc<Tracer>,
+    /// The rate limiter that the routes of each tenant share.
+    rates: HashMap<Arc<str>, Arc<RateLimiter>>,
+    /// The routes by name and whether they carry requests. One that is removed and added again
+    /// continues with the same spool and counters.
+    known: Mutex<HashMap<(RouteId, bool), KnownRoute>>,
+    active: ArcSwap<RouteTable>,
+    /// The removed routes, for as long as their drain holds them.
+    removed: Mutex<Vec<Weak<RouteHandle>>>,
+    /// Closes all routes, including the removed ones.
+    pub(super) close: CancellationToken,
+}
+
+#[derive(Debug)]
+struct KnownRoute {
+    route: Arc<RouteShared>,
+    is_started: bool,
+}
+
+/// The routes of one configuration.
+#[derive(Debug, Default)]
+pub(super) struct RouteTable {
+    routes: Vec<Arc<RouteHandle>>,
+    by_id: HashMap<RouteId, usize>,
+}
+
+impl RouteTable {
+    /// Returns the routes in file order.
+    pub(super) fn all(&self) -> &[Arc<RouteHandle>] {
+        &self.routes
+    }
+
+    fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
+        self.routes.get(*self.by_id.get(id)?)
+    }
+
+    /// Returns the routes of `config` that are new or different.
+    pub(super) fn changed(&self, config: &Config) -> HashSet<RouteId> {
+        let is_changed = |route: &&RouteConfig| {
+            let old = self.get(&route.route.id);
+            old.is_none_or(|old| old.config() != *route)
+        };
+        let changed = config.routes.iter().filter(is_changed);
+        changed.map(|route| route.route.id.clone()).collect()
+    }
+}
+
+impl RouteRegistry {
+    pub(super) fn new(
+        config: &Config,
+        process: Arc<Process>,
+        state: &Arc<State>,
+        kept: Option<Arc<Kept>>,
+        tracer: Arc<Tracer>,
+    ) -> Arc<Self> {
+        let rates = config.tenants.iter().filter_map(|tenant| {
+            let per_second = tenant.messages_per_second?;
+            let burst = (per_second / 10).max(3);
+            let limiter = RateLimiter::new(Rate { per_second, burst });
+            Some((Arc::clone(&tenant.name), Arc::new(limiter)))
+        });
+        Arc::new(Self {
+            process,
+            state: Arc::downgrade(state),
+            kept,
+            tracer,
+            rates: rates.collect(),
+            known: Mutex::default(),
+            active: ArcSwap::default(),
+            removed: Mutex::default(),
+            close: CancellationToken::new(),
+        })
+    }
+
+    pub(super) const fn process(&self) -> &Arc<Process> {
+        &self.process
+    }
+
+    pub(super) fn active(&self) -> Arc<RouteTable> {
+        self.active.load_full()
+    }
+
+    /// Returns the removed routes that are still delivering their messages.
+    pub(super) fn draining(&self) -> Vec<Arc<RouteHandle>> {
+        let removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        let routes = removed.iter().filter_map(Weak::upgrade);
+        routes
+            .filter(|route| route.ends().is_active() && route.engine().unfinished() > 0)
+            .collect()
+    }
+
+    fn known(&self) -> MutexGuard<'_, HashMap<(RouteId, bool), KnownRoute>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the name of each removed route that has spooled messages or dead letters, and their
+    /// number.
+    pub(super) fn orphaned_spools(&self) -> Vec<(String, u64)> {
+        let table = self.active.load();
+        let kept = self.kept.as_deref();
+        let mut spools = kept.map_or_else(Vec::new, Kept::unopened_spools);
+        for ((id, _), known) in self.known().iter() {
+            let active = table.get(id).map(|route| route.shared());
+            if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
+                let messages = known.route.stored_messages();
+                spools.extend((messages > 0).then(|| (id.to_string(), messages)));
+            }
+        }
+        spools
+    }
+
+    /// Returns the routes of `config`, with new handles for the `renewed` ones.
+    pub(super) fn prepare(&self, config: &Config, renewed: &HashSet<RouteId>) -> Arc<RouteTable> {
+        let active = self.active.load();
+        let mut table = RouteTable::default();
+        for route in &config.routes {
+            let id = &route.route.id;
+            let kept = active.get(id).filter(|_| !renewed.contains(id));
+            table.by_id.insert(id.clone(), table.routes.len());
+            table
+                .routes
+                .push(kept.cloned().unwrap_or_else(|| self.new_handle(route)));
+        }
+        Arc::new(table)
+    }
+
+    fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
+        let key = (config.route.id.clone(), config.route.is_request);
+        let mut known = self.known();
+        let known = known.entry(key).or_insert_with(|| KnownRoute {
+            route: RouteShared::new(config, self.kept.as_deref()),
+            is_started: false,
+        });
+        let tenant = config.route.tenant.as_ref();
+        let rate = tenant.and_then(|tenant| self.rates.get(tenant)).cloned();
+        RouteHandle::new(config.clone(), Arc::clone(&known.route), rate)
+    }
+
+    /// Returns `table` as components see it.
+    pub(super) fn view(
+        self: &Arc<Self>,
+        table: &Arc<RouteTable>,
+        is_startup: bool,
+    ) -> Arc<RouteView> {
+        Arc::new(RouteView {
+            registry: Arc::clone(self),
+            table: Arc::clone(table),
+            is_startup,
+        })
+    }
+
+    /// Makes `table` the active one, and starts to drain the routes that it lacks.
+    pub(super) fn activate(
+        &self,
+        config: &Config,
+        table: Arc<RouteTable>,
+        tasks: &mut Scope,
+    ) -> DrainingRoutes {
+        let before = self.active.swap(Arc::clone(&table));
+        let is_removed = |old: &&Arc<RouteHandle>| table.get(old.id()).is_none();
+        for route in table.all() {
+            self.link(route, config, &table);
+            let old = before.get(route.id());
+            let mut removed = before.all().iter().filter(is_removed);
+            if old.is_none() && removed.any(|old| route.replaces(old)) {
+                route.ends().activate_suspended();
+            } else if old.is_none_or(|old| !Arc::ptr_eq(old, route)) {
+                route.ends().activate();
+            }
+            let key = (route.id().clone(), route.config().route.is_request);
+            if let Some(known) = self.known().get_mut(&key)
+                && !std::mem::replace(&mut known.is_started, true)
+            {
+                let route = Arc::clone(&known.route);
+                tasks.spawn(route.run(self.close.clone(), tasks.token().clone()));
+            }
+        }
+
+        let mut draining = Vec::new();
+        for old in before.all() {
+            // A route that starts or stops carrying requests gets another engine.
+            let next = table.get(old.id());
+            if next.is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared())) {
+                continue;
+            }
+            let successors = table.all().iter().filter(|new| new.replaces(old));
+            let successors: Vec<_> = successors.map(|new| new.ends().clone()).collect();
+            let (route, drain_timeout) = (Arc::clone(old), config.gateway.drain_timeout);
+            let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+            removed.retain(|route| route.strong_count() > 0);
+            removed.push(Arc::downgrade(old));
+            let drained = CancellationToken::new();
+            let guard = drained.clone().drop_guard();
+            tasks.spawn(async move {
+                drain(&route, drain_timeout).await;
+                successors.iter().for_each(Ends::resume);
+                drop(guard);
+            });
+            draining.push(DrainingRoute {
+                route: Arc::clone(old),
+                is_removed: next.is_none(),
+                drained,
+            });
+        }
+        DrainingRoutes(draining)
+    }
+
+    /// Updates what a route knows about the others.
+    fn link(&self, route: &RouteHandle, config: &Config, table: &RouteTable) {
+        let id = route.id();
+        if let Some(kept) = &self.kept {
+            kept.belongs(id, route.config().route.tenant.as_ref());
+        }
+        let forwards = route.config().dead_letter_to == DeadLetterTo::Route;
+        let carrier = table.get(&RouteId::new(&format!("{id}{DEAD_SUFFIX}")));
+        let carrier = carrier.filter(|_| forwards).map(|carrier| &**carrier);
+        route.link(
+            &config.routes,
+            self.process.gateway_id,
+            &self.tracer,
+            carrier,
+        );
+    }
+}
+
+/// Gives a removed route time to deliver its messages, and then closes it.
+async fn drain(route: &RouteHandle, drain_timeout: Duration) {
+    let (engine, ends) = (route.engine(), route.ends());
+    if timeout(drain_timeout, engine.finished()).await.is_ok() {
+        info!(code = "RTE011", route = %route.id(), "removed route has no messages left");
+    } else if ends.is_active() {
+        engine.drain();
+        let _: Result<(), _> = timeout(LAST_WRITES, engine.finished()).await;
+        warn!(
+            code = "RTE010",
+            route = %route.id(),
+            cut = engine.unfinished(),
+            "removed route did not drain in time, abandoning its remaining messages"
+        );
+    }
+    ends.close();
+    let messages = engine.counters().spooled;
+    let dead_letters = route.letters().map_or(0, |letters| letters.held().0);
+    if ends.is_active() && (messages > 0 || dead_letters > 0) {
+        warn!(
+            code = "RTE008",
+            route = %route.id(),
+            messages,
+            dead_letters,
+            "store contains messages for a route that is not configured"
+        );
+    }
+}
+
+/// The routes that a reload has removed, or given another engine.
+#[derive(Debug)]
+pub(super) struct DrainingRoutes(Vec<DrainingRoute>);
+
+#[derive(Debug)]
+struct DrainingRoute {
+    route: Arc<RouteHandle>,
+    /// Whether no route has its name any more.
+    is_removed: bool,
+    drained: CancellationToken,
+}
+
+impl DrainingRoutes {
+    fn toward<'a>(&'a self, component: &'a AnySpec) -> impl Iterator<Item = &'a DrainingRoute> {
+        let routes = self.0.iter();
+        routes.filter(|draining| serves(component, &draining.route.config().to))
+    }
+
+    /// Returns whether one of the routes delivers to `component`.
+    pub(super) fn deliver_to(&self, component: &AnySpec) -> bool {
+        self.toward(component).next().is_some()
+    }
+
+    /// Cancels `stop` when the routes that deliver to `component` have drained.
+    pub(super) fn stop_after(
+        &self,
+        component: &AnySpec,
+        stop: &CancellationToken,
+        tasks: &mut Scope,
+    ) {
+        let routes = self.toward(component);
+        let drained: Vec<_> = routes.map(|route| route.drained.clone()).collect();
+        if drained.is_empty() {
+            return stop.cancel();
+        }
+        // Until then, the component must not feed the removed routes.
+        for draining in self.0.iter().filter(|draining| draining.is_removed) {
+            let source = draining.route.config().from.as_ref();
+            if source.is_some_and(|source| serves(component, source)) {
+                draining.route.ends().suspend();
+            }
+        }
+        let stop = stop.clone();
+        tasks.spawn(async move {
+            for route in drained {
+                stop.run_until_cancelled(route.cancelled()).await;
+            }
+            stop.cancel();
+        });
+    }
+}
+
+/// Returns whether `end` belongs to `component`.
+pub(super) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
+    let adapter = &component.adapter;
+    *adapter == end.adapter && (adapter.shared || *component.name() == *end.instance)
+}
+
+/// The routes of one configuration, whether it is active or not.
+#[derive(Debug)]
+pub struct RouteView {
+    registry: Arc<RouteRegistry>,
+    table: Arc<RouteTable>,
+    /// Whether this is the first configuration, whose failure ends the process.
+    pub is_startup: bool,
+}
+
+impl RouteView {
+    /// Returns the routes of `cx`, unless it comes from a test.
+    #[must_use]
+    pub fn of(cx: &ComponentContext) -> Option<&Self> {
+        (&*cx.routes as &dyn Any).downcast_ref()
+    }
+
+    /// Returns a route.
+    ///
+    /// # Errors
+    /// Fails if the route does not exist.
+    pub fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, FabricError> {
+        self.table.get(id).ok_or(FabricError::UnknownRoute)
+    }
+}
+
+impl Fabric for RouteView {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, FabricError> {
+        Ok(self.route(route)?.ends().source())
+    }
+
+    fn sink(&self, route: &RouteId) -> Result<SinkHandle, FabricError> {
+        self.route(route)?
+            .ends()
+            .sink()
+            .ok_or(FabricError::SinkTaken)
+    }
+
+    fn turned_away(&self, refused: &TurnedAway) {
+        if let Some(state) = self.registry.state.upgrade() {
+            state.turned_away(refused);
+        }
+    }
+
+    fn is_wanted(&self, route: &RouteId) -> bool {
+        let active = self.registry.active.load();
+        active
+            .get(route)
+            .is_none_or(|route| route.has_subscribers())
+    }
+
+    fn want(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
+        let active = self.registry.active.load();
+        active
+            .get(route)
+            .map_or(Ok(()), |route| route.want(filters))
+    }
+}

@@ -1,0 +1,207 @@
+//! The listening sockets, which stay bound while a reload replaces their component.
+
+use std::collections::BTreeMap;
+use std::fs::{remove_file, symlink_metadata};
+use std::io;
+use std::net::TcpListener;
+use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use socket2::{Domain, SockAddr, Socket, Type};
+use weida_bridge::adapter::{AnySpec, ComponentError, InheritedSocket, SocketPool};
+use weida_bridge::config::Bind;
+
+use crate::config::Config;
+
+/// TCP sockets by listener name and configured address.
+type TcpSockets = BTreeMap<(String, String), TcpListener>;
+
+/// The sockets of one configuration.
+#[derive(Debug, Default)]
+pub(super) struct ListenerSockets {
+    tcp: Mutex<TcpSockets>,
+    inherited: Arc<Mutex<BTreeMap<String, InheritedSocket>>>,
+    previous: Weak<Self>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl ListenerSockets {
+    pub(super) fn inherit(sockets: BTreeMap<String, InheritedSocket>) -> Self {
+        Self {
+            inherited: Arc::new(Mutex::new(sockets)),
+            ..Self::default()
+        }
+    }
+
+    /// Creates the pool for the configuration that follows that of `active`.
+    pub(super) fn after(active: &Arc<Self>) -> Self {
+        Self {
+            tcp: Mutex::default(),
+            inherited: Arc::clone(&active.inherited),
+            previous: Arc::downgrade(active),
+        }
+    }
+
+    /// Takes over the sockets of the listeners whose addresses have not changed, and closes the
+    /// other sockets of `previous`.
+    pub(super) fn commit(&self, previous: &Self, old: Option<&Config>, new: &Config) {
+        let sockets = std::mem::take(&mut *lock(&previous.tcp));
+        let kept = sockets.into_iter().filter(|((listener, _), _)| {
+            let bound = |config: &Config| {
+                let instance = config.instance(listener)?;
+                Some((instance.adapter.clone(), instance.caps.addresses.clone()))
+            };
+            old.and_then(bound) == bound(new)
+        });
+        lock(&self.tcp).extend(kept);
+    }
+
+    /// Releases all sockets. Each closes when its component drops its duplicate.
+    pub(super) fn close(&self) {
+        lock(&self.tcp).clear();
+    }
+
+    /// Returns the names of the inherited sockets that no listener has taken.
+    pub(super) fn unused(&self) -> Vec<String> {
+        lock(&self.inherited).keys().cloned().collect()
+    }
+
+    fn duplicate(&self, key: &(String, String)) -> Option<io::Result<TcpListener>> {
+        lock(&self.tcp).get(key).map(TcpListener::try_clone)
+    }
+
+    fn inherited_tcp(&self, listener: &str) -> Option<TcpListener> {
+        match self.inherited(listener)? {
+            InheritedSocket::Tcp(socket) => Some(socket),
+            other => {
+                lock(&self.inherited).insert(listener.to_owned(), other);
+                None
+            }
+        }
+    }
+}
+
+impl SocketPool for ListenerSockets {
+    fn inherited(&self, listener: &str) -> Option<InheritedSocket> {
+        lock(&self.inherited).remove(listener)
+    }
+
+    fn tcp(
+        &self,
+        listener: &str,
+        address: &str,
+        bind: &mut dyn FnMut() -> io::Result<TcpListener>,
+    ) -> io::Result<TcpListener> {
+        let key = (listener.to_owned(), address.to_owned());
+        let socket = self
+            .duplicate(&key)
+            .or_else(|| self.previous.upgrade()?.duplicate(&key))
+            .or_else(|| self.inherited_tcp(listener).map(Ok))
+            .unwrap_or_else(bind)?;
+        lock(&self.tcp).insert(key, socket.try_clone()?);
+        Ok(socket)
+    }
+}
+
+fn addresses<'a>(config: &'a Config, listener: &str) -> &'a [Bind] {
+    let instance = config.instance(listener);
+    instance.map_or(&[], |instance| &instance.caps.addresses)
+}
+
+/// Checks that a listener can create its Unix sockets, which it does only after the commit. The
+/// paths that it has under the `active` configuration count as free.
+///
+/// A shared adapter binds its sockets while it is prepared, and needs no such check.
+pub(super) fn check_unix_paths(
+    spec: &AnySpec,
+    config: &Config,
+    active: Option<&Arc<Config>>,
+) -> Result<(), ComponentError> {
+    let name = spec.name();
+    let own = active.map_or(&[][..], |active| addresses(active, name));
+    for address in addresses(config, name) {
+        if let Bind::Unix(path) = address
+            && !spec.adapter.shared
+            && !own.contains(address)
+            && let Err(error) = probe(path)
+        {
+            let message = format!("cannot bind {}: {error}", path.display());
+            return Err(ComponentError::new(message).with_key(format!("listener.{name}.bind")));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a Unix socket can be created at `path`, and leaves none there.
+fn probe(path: &Path) -> io::Result<()> {
+    let is_abstract = path.as_os_str().as_encoded_bytes().starts_with(b"@");
+    if is_abstract {
+        return Ok(());
+    }
+    match symlink_metadata(path) {
+        Ok(found) if !found.file_type().is_socket() || is_listening(path)? => {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        // The adapter would also replace a stale socket.
+        Ok(_) => remove_file(path)?,
+        Err(_) => {}
+    }
+    drop(UnixListener::bind(path)?);
+    remove_file(path)
+}
+
+/// Returns whether a process listens at `path`, even if its backlog is full.
+fn is_listening(path: &Path) -> io::Result<bool> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    let connected = socket.connect(&SockAddr::unix(path)?);
+    Ok(!matches!(connected, Err(error) if error.kind() == io::ErrorKind::ConnectionRefused))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_gets_the_socket_of_its_predecessor() {
+        let port = |pool: &ListenerSockets, listener| {
+            let socket = pool.tcp(listener, "any", &mut || TcpListener::bind("127.0.0.1:0"));
+            socket.unwrap().local_addr().unwrap().port()
+        };
+        let active = Arc::new(ListenerSockets::default());
+        let first = port(&active, "a");
+        let next = ListenerSockets::after(&active);
+        assert_eq!(port(&next, "a"), first);
+        assert_ne!(port(&next, "b"), first);
+    }
+
+    #[test]
+    fn probe_reports_occupied_paths_and_leaves_nothing_behind() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let result = |path: &Path| probe(path).map_err(|error| error.kind());
+        assert_eq!(result(&at("new")), Ok(()));
+        assert!(!at("new").exists());
+        assert_eq!(result(&at("no/folder")), Err(io::ErrorKind::NotFound));
+        assert_eq!(result(Path::new("@no/folder")), Ok(()));
+        std::fs::write(at("text"), "mine").unwrap();
+        assert_eq!(result(&at("text")), Err(io::ErrorKind::AddrInUse));
+        assert_eq!(std::fs::read(at("text")).unwrap(), b"mine");
+
+        // The backlog is full after the first probe.
+        let stuck = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        stuck.bind(&SockAddr::unix(at("socket")).unwrap()).unwrap();
+        stuck.listen(0).unwrap();
+        for _ in 0..3 {
+            assert_eq!(result(&at("socket")), Err(io::ErrorKind::AddrInUse));
+        }
+        drop(stuck);
+        assert!(at("socket").exists());
+        assert_eq!(result(&at("socket")), Ok(()));
+    }
+}

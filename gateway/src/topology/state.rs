@@ -1,0 +1,384 @@
+//! The observable state of the process, which the admin API, the metrics and the shutdown read.
+
+mod alarms;
+mod components;
+mod configured;
+mod events;
+mod history;
+mod metrics;
+mod orders;
+mod pulse;
+mod refusals;
+mod reloads;
+mod requests;
+mod route_metrics;
+mod sessions;
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use serde_json::json;
+use tokio::time::Instant;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::pressure::Level;
+use weida_bridge::roster::Roster;
+use weida_bridge::{Pressure, TurnedAway};
+use weida_core::Fingerprint;
+
+use crate::telemetry::audit::Audit;
+use crate::telemetry::traces::Tracer;
+use crate::topology::Peers;
+use crate::topology::route::RouteHandle;
+
+pub use self::alarms::{Alarm, RaisedAlarm};
+pub use self::components::{Bound, BrokerView, ComponentEntry};
+pub use self::events::{Event, Events};
+pub use self::history::{Lost, Past, Track};
+pub use self::orders::{DiagnosticSchema, Order, OrderError, Orders, Reloaded};
+pub use self::pulse::{LastError, Pulse, Rate};
+pub use self::refusals::{RefusalLine, RefusalLog};
+pub use self::reloads::Reloads;
+pub use self::requests::Requests;
+pub use self::sessions::SessionInfo;
+
+/// How long the event loop counts as alive after its last tick.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Query<T> = Box<dyn Fn() -> T + Send + Sync>;
+
+/// The shared state of one gateway process.
+pub struct State {
+    name: Arc<str>,
+    fingerprint: Fingerprint,
+    started: Instant,
+    start_time: SystemTime,
+    metrics: MetricsScope,
+    routes: ArcSwap<Vec<Arc<RouteHandle>>>,
+    /// `None` until all components are open.
+    components: ArcSwapOption<Vec<ComponentEntry>>,
+    configured: ArcSwap<configured::Configured>,
+    /// Whether `strict_start` is still waiting for a broker.
+    awaits_brokers: AtomicBool,
+    tracer: ArcSwap<Tracer>,
+    peers: ArcSwap<Peers>,
+    pressure: OnceLock<Pressure>,
+    audit: OnceLock<Audit>,
+    /// The roster, and the session number of its first client.
+    roster: OnceLock<(Roster, u64)>,
+    orphans: OnceLock<Query<Vec<(String, u64)>>>,
+    next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
+    requests: Requests,
+    reloads: Reloads,
+    orders: Orders,
+    events: Events,
+    pulse: Pulse,
+    refusal_log: RefusalLog,
+    is_started: AtomicBool,
+    is_draining: AtomicBool,
+    /// The uptime at the event loop's last tick, in milliseconds.
+    last_tick: AtomicU64,
+}
+
+impl State {
+    /// Creates the state of a process without routes or components, and registers its metrics.
+    #[must_use]
+    pub fn new(name: Arc<str>, fingerprint: Fingerprint, metrics: MetricsScope) -> Arc<Self> {
+        let state = Arc::new(Self {
+            name,
+            fingerprint,
+            started: Instant::now(),
+            start_time: SystemTime::now(),
+            routes: ArcSwap::default(),
+            components: ArcSwapOption::empty(),
+            configured: ArcSwap::default(),
+            awaits_brokers: AtomicBool::new(false),
+            tracer: ArcSwap::default(),
+            peers: ArcSwap::default(),
+            pressure: OnceLock::new(),
+            audit: OnceLock::new(),
+            roster: OnceLock::new(),
+            orphans: OnceLock::new(),
+            next_key: OnceLock::new(),
+            requests: Requests::new(&metrics),
+            reloads: Reloads::new(&metrics),
+            orders: Orders::default(),
+            events: Events::default(),
+            pulse: Pulse::default(),
+            refusal_log: RefusalLog::default(),
+            is_started: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+            last_tick: AtomicU64::new(0),
+            metrics,
+        });
+        state.register_metrics();
+        state
+    }
+
+    /// Returns `gateway.name`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the fingerprint of the gateway's weida key.
+    #[must_use]
+    pub const fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    /// Returns how long the process has been running.
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Returns the enabled routes, in file order.
+    #[must_use]
+    pub fn routes(&self) -> Arc<Vec<Arc<RouteHandle>>> {
+        self.routes.load_full()
+    }
+
+    /// Replaces the routes, at startup and after a reload.
+    pub fn set_routes(&self, routes: Vec<Arc<RouteHandle>>) {
+        self.routes.store(Arc::new(routes));
+    }
+
+    /// Returns the results of reloads, and the active configuration.
+    #[must_use]
+    pub const fn reloads(&self) -> &Reloads {
+        &self.reloads
+    }
+
+    /// Returns the recent events.
+    #[must_use]
+    pub const fn events(&self) -> &Events {
+        &self.events
+    }
+
+    /// Returns the rates and alarms as of the last call to [`look`](Self::look).
+    #[must_use]
+    pub const fn pulse(&self) -> &Pulse {
+        &self.pulse
+    }
+
+    /// Returns the queue of commands for the event loop.
+    #[must_use]
+    pub const fn orders(&self) -> &Orders {
+        &self.orders
+    }
+
+    /// Returns the request counters of the admin API.
+    #[must_use]
+    pub const fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    /// Returns the recently rejected client operations.
+    #[must_use]
+    pub const fn refusal_log(&self) -> &RefusalLog {
+        &self.refusal_log
+    }
+
+    /// Records a rejected client operation.
+    pub fn turned_away(&self, rejected: &TurnedAway) {
+        if let Some(line) = self.refusal_log.note(rejected, Instant::now()) {
+            let principal = line.principal.as_deref().unwrap_or("unauthenticated");
+            let fields = serde_json::to_value(&line).unwrap_or_default();
+            self.audit().refusal("refused", principal, fields);
+            self.events.push("refusal", line);
+        }
+    }
+
+    /// Sets the audit log. Later calls have no effect.
+    pub fn set_audit(&self, audit: Audit) {
+        self.audit.get_or_init(|| audit);
+    }
+
+    /// Returns the audit log. Until one is set, entries are discarded.
+    #[must_use]
+    pub fn audit(&self) -> &Audit {
+        static DISCARD: LazyLock<Audit> = LazyLock::new(Audit::default);
+        self.audit.get().unwrap_or(&DISCARD)
+    }
+
+    /// Records the start or the end of the process in the audit log.
+    pub(crate) fn note_life(&self, event: &str) {
+        let fields = json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "fingerprint": self.fingerprint.to_string(),
+            "config_hash": self.reloads.loaded().settings.hash(),
+        });
+        self.audit().note(event, "gateway", fields);
+    }
+
+    /// Sets the source of [`peers`](Self::peers).
+    pub fn set_peers(&self, peers: Arc<Peers>) {
+        self.peers.store(peers);
+    }
+
+    /// Returns the connections to weida peers.
+    #[must_use]
+    pub fn peers(&self) -> Arc<Peers> {
+        self.peers.load_full()
+    }
+
+    pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
+        self.tracer.store(tracer);
+    }
+
+    /// Sets the source of [`pressure`](Self::pressure). Later calls have no effect.
+    pub fn set_pressure(&self, pressure: Pressure) {
+        self.pressure.get_or_init(|| pressure);
+    }
+
+    /// Returns the memory pressure.
+    #[must_use]
+    pub fn pressure(&self) -> Level {
+        self.pressure.get().map_or(Level::None, Pressure::level)
+    }
+
+    /// Sets the function that returns the name and message count of each spool without a route.
+    pub(crate) fn set_orphans(
+        &self,
+        list: impl Fn() -> Vec<(String, u64)> + Send + Sync + 'static,
+    ) {
+        self.orphans.get_or_init(|| Box::new(list));
+    }
+
+    /// Sets the source of [`next_key`](Self::next_key). Later calls have no effect.
+    pub(crate) fn set_next_key(
+        &self,
+        read: impl Fn() -> Option<(Fingerprint, SystemTime)> + Send + Sync + 'static,
+    ) {
+        self.next_key.get_or_init(|| Box::new(read));
+    }
+
+    /// Returns the key of a pending rotation and when it is due. This reads a file.
+    pub(crate) fn next_key(&self) -> Option<(Fingerprint, SystemTime)> {
+        self.next_key.get()?()
+    }
+
+    /// Records that the event loop is responsive.
+    pub fn tick(&self) {
+        let millis = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
+        self.last_tick.store(millis, Ordering::Relaxed);
+    }
+
+    /// Updates the rates and alarms. The event loop calls this once a second.
+    pub fn look(&self, now: Instant) {
+        self.pulse.look(self, now);
+    }
+
+    /// Returns whether the event loop has ticked recently.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        let last_tick = Duration::from_millis(self.last_tick.load(Ordering::Relaxed));
+        self.uptime().saturating_sub(last_tick) <= LIVENESS_TIMEOUT
+    }
+
+    /// Marks the end of startup.
+    pub fn set_ready(&self) {
+        self.is_started.store(true, Ordering::Release);
+    }
+
+    /// Returns whether startup has ended. The gateway may still not be [ready](Self::is_ready).
+    #[must_use]
+    pub fn is_started(&self) -> bool {
+        self.is_started.load(Ordering::Acquire)
+    }
+
+    /// Marks the start of the shutdown.
+    pub fn set_draining(&self) {
+        self.is_draining.store(true, Ordering::Release);
+        self.events.push("state", json!({ "process": "draining" }));
+    }
+
+    /// Returns whether the shutdown has begun.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
+    }
+
+    /// Returns each readiness check by name, with the reason if it fails.
+    #[must_use]
+    pub fn checks(&self) -> [(&'static str, Option<&'static str>); 6] {
+        let check = |name, fails: bool, reason| (name, fails.then_some(reason));
+        [
+            check(
+                "listeners",
+                self.components.load().is_none(),
+                "not all listeners are bound",
+            ),
+            ("brokers", self.broker_problem()),
+            check("store", !self.keeps_sessions(), alarms::SESSIONS_NOT_KEPT),
+            check(
+                "memory",
+                self.pressure() == Level::Full,
+                "memory is above `memory_max`",
+            ),
+            check("started", !self.is_started(), "startup is not complete"),
+            check("draining", self.is_draining(), "the process is draining"),
+        ]
+    }
+
+    /// Returns whether all readiness checks pass.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.checks().iter().all(|(_, problem)| problem.is_none())
+    }
+
+    /// Returns the message counts of all routes together.
+    #[must_use]
+    pub fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for route in self.routes.load().iter() {
+            totals.add(route);
+        }
+        totals
+    }
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("State")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The message counts of all routes together.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Totals {
+    /// Messages that entered a route.
+    pub received: u64,
+    /// Messages that were delivered.
+    pub delivered: u64,
+    /// Messages that were filtered, expired or dead-lettered.
+    pub set_aside: u64,
+    /// Messages that were dropped.
+    pub dropped: u64,
+    /// Messages that have no outcome yet and are not safe in the spool.
+    pub unsettled: u64,
+    /// Messages returned to a source that will redeliver them.
+    pub requeued: u64,
+    /// Messages that wait in the spool.
+    pub spooled: u64,
+}
+
+impl Totals {
+    fn add(&mut self, route: &RouteHandle) {
+        let counters = route.engine().counters();
+        self.received += counters.received;
+        self.delivered += counters.delivered;
+        self.set_aside += counters.filtered + counters.expired + counters.dead_lettered.total();
+        self.dropped += counters.dropped.total();
+        // A message that rests in the spool is safe, even if it is also in memory.
+        let unsettled = route.engine().unfinished() as u64;
+        self.unsettled += unsettled;
+        self.spooled += (counters.in_flight + counters.queued).saturating_sub(unsettled);
+        self.requeued += counters.requeued;
+    }
+}

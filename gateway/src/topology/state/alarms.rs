@@ -1,0 +1,351 @@
+//! Conditions that need an operator's attention. They are evaluated once a second, and logged when
+//! they are raised and cleared.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::Instant;
+use tracing::{info, warn};
+use utoipa::ToSchema;
+use weida_bridge::RouteId;
+use weida_bridge::adapter::Incident;
+use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
+use weida_bridge::pressure::Level;
+
+use super::State;
+use crate::persistence::RouteStorage;
+use crate::telemetry::process_metrics::near_file_limit;
+
+/// How long a route may be stuck, or a broker disconnected, without an alarm.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// The smallest jump of the system clock that raises an alarm.
+const CLOCK_STEP: Duration = Duration::from_secs(60);
+/// How long a jump of the system clock remains an alarm.
+const STEP_STANDS: Duration = Duration::from_mins(10);
+/// How long an eviction of dead letters remains an alarm.
+const EVICTION_STANDS: Duration = Duration::from_secs(3600);
+/// How long a component's incident remains an alarm.
+const INCIDENT_STANDS: Duration = Duration::from_mins(10);
+/// The number of past alarms that are kept.
+const MAX_RECENT: usize = 100;
+const DAY: Duration = Duration::from_hours(24);
+/// The days before a certificate's expiry at which its alarm is raised again.
+const STAGES: [(u32, &str); 4] = [
+    (0, "certificate has expired"),
+    (1, "certificate expires within a day"),
+    (7, "certificate expires within 7 days"),
+    (14, "certificate expires within 14 days"),
+];
+const CERTIFICATE_ENDS: &str = "certificate_ends";
+pub(super) const SESSIONS_NOT_KEPT: &str =
+    "the store cannot write; sessions are not being persisted";
+
+/// A condition that needs an operator's attention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Alarm {
+    /// The kind of alarm, such as `broker_down`. `docs/operating.md` lists them.
+    pub code: String,
+    /// The affected broker, route or listener.
+    pub subject: String,
+    /// Description of the problem.
+    pub message: String,
+}
+
+/// An alarm with its start and end times.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct RaisedAlarm {
+    /// The alarm as it was raised.
+    pub alarm: Alarm,
+    /// When the alarm was raised.
+    pub since: String,
+    /// When the alarm was cleared or replaced.
+    pub until: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Alarms {
+    pub(super) active: Vec<Alarm>,
+    /// Newest first.
+    pub(super) recent: VecDeque<RaisedAlarm>,
+    /// Both clocks at the last look.
+    clocks: Option<(Instant, SystemTime)>,
+    /// When the wall clock last stepped, and how far.
+    step: Option<(Instant, Duration)>,
+    /// The count of each incident by code and subject, and when it last changed.
+    incidents: BTreeMap<(&'static str, Arc<str>), (u64, Instant)>,
+}
+
+impl Alarms {
+    pub(super) fn look(&mut self, state: &State, stuck: &[(RouteId, RouteState)], now: Instant) {
+        let mut found = find(state, stuck, now);
+        // `now` is the scheduled time. A process that was suspended has not seen a jump.
+        found.extend(self.clock_step(Instant::now(), SystemTime::now()));
+        let components = state.components();
+        let incidents = components
+            .iter()
+            .flat_map(|component| component.handle.incidents());
+        found.extend(self.recent_incidents(incidents.collect(), now));
+        self.update(state, found);
+    }
+
+    fn recent_incidents(&mut self, incidents: Vec<Incident>, now: Instant) -> Vec<Alarm> {
+        let previous = std::mem::take(&mut self.incidents);
+        let mut alarms = Vec::new();
+        for incident in incidents.into_iter().filter(|incident| incident.count > 0) {
+            let key = (incident.code, Arc::clone(&incident.subject));
+            let unchanged = previous
+                .get(&key)
+                .filter(|(count, _)| *count == incident.count);
+            let changed_at = unchanged.map_or(now, |(_, changed_at)| *changed_at);
+            self.incidents.insert(key, (incident.count, changed_at));
+            if now < changed_at + INCIDENT_STANDS {
+                alarms.push(alarm(
+                    incident.code,
+                    &incident.subject,
+                    incident.message.to_owned(),
+                ));
+            }
+        }
+        alarms
+    }
+
+    fn clock_step(&mut self, now: Instant, wall: SystemTime) -> Option<Alarm> {
+        let (then, wall_then) = self.clocks.replace((now, wall))?;
+        let off = wall.duration_since(wall_then + (now - then));
+        let off = off.unwrap_or_else(|back| back.duration());
+        if off > CLOCK_STEP {
+            self.step = Some((now, off));
+        }
+        let (_, off) = self.step.filter(|(at, _)| now < *at + STEP_STANDS)?;
+        let message = format!("the system clock jumped by {} s", off.as_secs());
+        Some(alarm("clock_step", "process", message))
+    }
+
+    /// Makes `found` the active alarms, and reports the differences.
+    fn update(&mut self, state: &State, found: Vec<Alarm>) {
+        let same = |a: &Alarm, b: &Alarm| a.code == b.code && a.subject == b.subject;
+        let at = || time(SystemTime::now());
+        let mut end = |old: &Alarm| {
+            if let Some(raised) = self
+                .recent
+                .iter_mut()
+                .find(|raised| same(&raised.alarm, old))
+            {
+                raised.until = Some(at());
+            }
+        };
+        let mut raised = Vec::new();
+        for new in &found {
+            match self.active.iter().find(|old| same(old, new)) {
+                Some(old) if old.code == CERTIFICATE_ENDS && old != new => end(old),
+                Some(_) => continue,
+                None => {}
+            }
+            warn!(
+                code = "ALM001",
+                alarm = new.code,
+                subject = new.subject,
+                "{}",
+                new.message
+            );
+            state
+                .events()
+                .push("alarm", json!({ "alarm": new, "active": true }));
+            raised.push(RaisedAlarm {
+                alarm: new.clone(),
+                since: at(),
+                until: None,
+            });
+        }
+        for old in &self.active {
+            if !found.iter().any(|new| same(old, new)) {
+                info!(
+                    code = "ALM002",
+                    alarm = old.code,
+                    subject = old.subject,
+                    "alarm cleared"
+                );
+                state
+                    .events()
+                    .push("alarm", json!({ "alarm": old, "active": false }));
+                end(old);
+            }
+        }
+        for new in raised {
+            self.recent.push_front(new);
+        }
+        self.recent.truncate(MAX_RECENT);
+        self.active = found;
+    }
+}
+
+/// Formats a time for the admin API.
+pub(super) fn time(at: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(at).to_string()
+}
+
+fn alarm(code: &str, subject: &str, message: String) -> Alarm {
+    Alarm {
+        code: code.to_owned(),
+        subject: subject.to_owned(),
+        message,
+    }
+}
+
+/// Returns the alarms that follow from the current state alone.
+fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Alarm> {
+    let mut found: Vec<_> = stuck
+        .iter()
+        .map(|(id, is)| {
+            let message = format!("{} for more than a minute", is.as_str());
+            alarm("route_stuck", id.as_str(), message)
+        })
+        .collect();
+    for broker in state.brokers() {
+        if !broker.is_running() && now >= broker.since + PATIENCE {
+            let reason = broker.reason.as_deref().unwrap_or("not connected");
+            found.push(alarm("broker_down", &broker.name, reason.to_owned()));
+        }
+    }
+    let clock = SystemTime::now();
+    for (subject, expiry) in &state.configured.load().certificates {
+        if let Some((_, message)) = STAGES
+            .iter()
+            .find(|(days, _)| *expiry <= clock + DAY * *days)
+        {
+            found.push(alarm(CERTIFICATE_ENDS, subject, (*message).to_owned()));
+        }
+    }
+    if !state.reloads().last_succeeded() {
+        let message = "the last reload was rejected; the previous configuration remains active";
+        found.push(alarm(
+            "reload_rejected",
+            "configuration",
+            message.to_owned(),
+        ));
+    }
+    if !state.reloads().files_are_good() {
+        let message =
+            "a certificate or password file is invalid; the previous version remains active";
+        found.push(alarm("files_rejected", "configuration", message.to_owned()));
+    }
+    if !state.keeps_sessions() {
+        found.push(alarm(
+            "sessions_not_kept",
+            "store",
+            SESSIONS_NOT_KEPT.to_owned(),
+        ));
+    }
+    if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
+        let message = "the store was damaged; unreadable data was quarantined";
+        found.push(alarm("store_repaired", "store", message.to_owned()));
+    }
+    for route in state.routes().iter() {
+        let name = route.id().as_str();
+        if route.storage().is_some_and(RouteStorage::is_full) {
+            let message = "the store is full; new messages wait at the source";
+            found.push(alarm("store_full", name, message.to_owned()));
+        }
+        let evicted = route.letters().and_then(|letters| letters.last_eviction());
+        if evicted.is_some_and(|at| now < at + EVICTION_STANDS) {
+            let message = "the dead-letter queue is full; older dead letters are being evicted";
+            found.push(alarm("dead_letters_evicted", name, message.to_owned()));
+        }
+    }
+    for (name, messages) in state.orphans.get().into_iter().flat_map(|list| list()) {
+        let message = format!(
+            "the store holds {messages} spooled messages or dead letters of a route that is not \
+             configured; add a route with this name to send or discard them"
+        );
+        found.push(alarm("spool_orphaned", &name, message));
+    }
+    if state.pressure() != Level::None {
+        let message = "memory is low; new sessions are rejected and routes buffer less";
+        found.push(alarm("memory_high", "process", message.to_owned()));
+    }
+    for listener in state
+        .refusal_log()
+        .lately(RefusedCause::Banned.as_str(), now)
+    {
+        let message = "clients are temporarily banned after repeated failed logins, protocol violations or client ID takeovers";
+        found.push(alarm("clients_banned", &listener, message.to_owned()));
+    }
+    if let Some(limit) = near_file_limit() {
+        let message = format!("close to the limit of {limit} open files");
+        found.push(alarm("open_files", "process", message));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::state::configured::Configured;
+
+    #[test]
+    fn an_expiring_certificate_raises_an_alarm_at_each_stage() {
+        let key = weida_core::Fingerprint::of_spki(b"k");
+        let state = State::new("test".into(), key, Default::default());
+        let look = |days: u32| {
+            let mut configured = Configured::default();
+            configured.certificates = vec![("tls".into(), SystemTime::now() + DAY * days)];
+            state.configured.store(Arc::new(configured));
+            state.look(Instant::now());
+            state.pulse().recent_alarms().len()
+        };
+        assert_eq!(
+            [15, 14, 8, 7, 2, 1, 0, 0, 90].map(look),
+            [0, 1, 1, 2, 2, 3, 4, 4, 4]
+        );
+        assert_eq!(state.pulse().alarms(), []);
+        let recent = state.pulse().recent_alarms();
+        assert_eq!(recent[0].alarm.message, "certificate has expired");
+        assert!(recent.iter().all(|raised| raised.until.is_some()));
+        assert_eq!(
+            (0..300).map(|round| look(round % 2)).max(),
+            Some(MAX_RECENT)
+        );
+    }
+
+    #[test]
+    fn an_incident_is_an_alarm_for_ten_minutes() {
+        let (mut alarms, start) = (Alarms::default(), Instant::now());
+        for (count, minutes, expected) in [(0, 0, 0), (3, 1, 1), (3, 10, 1), (3, 11, 0), (4, 12, 1)]
+        {
+            let incident = Incident {
+                code: "subscriber_queue_full",
+                subject: "devices".into(),
+                message: "a subscriber missed messages",
+                count,
+            };
+            let found =
+                alarms.recent_incidents(vec![incident], start + Duration::from_mins(minutes));
+            assert_eq!(found.len(), expected, "{count} after {minutes} minutes");
+        }
+    }
+
+    #[test]
+    fn a_clock_jump_is_an_alarm_for_ten_minutes() {
+        let (now, wall) = (Instant::now(), SystemTime::now());
+        for stepped in [wall + CLOCK_STEP * 2, wall - CLOCK_STEP * 2] {
+            let mut alarms = Alarms::default();
+            assert_eq!(alarms.clock_step(now, wall - DAY), None);
+            let now = now + DAY;
+            assert_eq!(alarms.clock_step(now, wall), None, "both went on");
+            assert!(
+                alarms
+                    .clock_step(now, stepped)
+                    .unwrap()
+                    .message
+                    .ends_with("120 s")
+            );
+            assert_eq!(
+                alarms.clock_step(now + STEP_STANDS, stepped + STEP_STANDS),
+                None
+            );
+        }
+    }
+}

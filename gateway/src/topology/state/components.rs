@@ -1,0 +1,191 @@
+//! The running listeners and broker connections.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_bridge::Reason;
+use weida_bridge::adapter::{AnyAdapter, AnyComponent, RoleKind};
+use weida_bridge::config::Bind;
+use weida_bridge::status::{BrokerState, BrokerStatus};
+
+use super::State;
+
+/// A running component.
+#[derive(Clone)]
+pub struct ComponentEntry {
+    /// The name of its table, or its protocol if it serves several.
+    pub name: Arc<str>,
+    /// Its adapter.
+    pub adapter: AnyAdapter,
+    /// The handle to it.
+    pub handle: Arc<dyn AnyComponent>,
+    /// Its connection status, if it is a broker connection.
+    pub status: BrokerStatus,
+}
+
+impl ComponentEntry {
+    fn is_broker(&self) -> bool {
+        self.adapter.role == RoleKind::Broker
+    }
+}
+
+impl fmt::Debug for ComponentEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:?}", self.adapter, self.name)
+    }
+}
+
+/// An address that a listener has bound.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Bound {
+    /// The listener's name.
+    pub name: Arc<str>,
+    /// Its protocol.
+    pub protocol: &'static str,
+    /// The address, with the port that the system chose.
+    pub address: Bind,
+}
+
+/// The status of a broker connection at one moment.
+#[derive(Clone, Debug)]
+pub struct BrokerView {
+    /// The broker's name.
+    pub name: Arc<str>,
+    /// Its protocol.
+    pub protocol: &'static str,
+    /// The protocol or server version of the open connection.
+    pub version: Option<String>,
+    /// `connecting`, `running`, `blocked` or `broken`.
+    pub state: &'static str,
+    /// Why it is not running.
+    pub reason: Option<Reason>,
+    /// When the state last changed.
+    pub since: Instant,
+    /// The number of connections established so far.
+    pub connects: u64,
+    /// The number of messages sent and not yet acknowledged.
+    pub in_flight: u64,
+    /// The round-trip time of the last protocol-level ping.
+    pub rtt: Option<Duration>,
+    /// Whether it is required and has never connected.
+    pub missing: bool,
+}
+
+impl BrokerView {
+    /// Returns whether the connection is open and not blocked.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.state == BrokerState::Running.as_str()
+    }
+}
+
+impl State {
+    /// Replaces the components, once they are open at startup and after a reload.
+    pub fn set_components(&self, components: Vec<ComponentEntry>) {
+        self.components.store(Some(Arc::new(components)));
+    }
+
+    pub(super) fn components(&self) -> Arc<Vec<ComponentEntry>> {
+        self.components.load_full().unwrap_or_default()
+    }
+
+    /// Returns the bound addresses, with the listeners in file order.
+    #[must_use]
+    pub fn bound(&self) -> Vec<Bound> {
+        let mut bound = Vec::new();
+        for component in self.components().iter() {
+            let addresses = component.handle.local_addresses().into_iter();
+            bound.extend(addresses.map(|(name, address)| Bound {
+                name,
+                protocol: component.adapter.protocol,
+                address,
+            }));
+        }
+        let configured = self.configured.load();
+        bound.sort_by_key(|bound| configured.position(RoleKind::Listener, &bound.name));
+        bound
+    }
+
+    /// Returns the status of each broker, in file order.
+    #[must_use]
+    pub fn brokers(&self) -> Vec<BrokerView> {
+        let (components, configured) = (self.components(), self.configured.load());
+        let is_required = |name: &str| {
+            configured
+                .config
+                .as_ref()
+                .is_some_and(|config| config.is_required(name))
+        };
+        let view = |component: &ComponentEntry| {
+            let status = component.status.snapshot();
+            BrokerView {
+                name: Arc::clone(&component.name),
+                protocol: component.adapter.protocol,
+                missing: status.connects == 0 && is_required(&component.name),
+                version: status.version,
+                state: status.state.as_str(),
+                reason: status.reason,
+                since: status.since,
+                connects: status.connects,
+                in_flight: status.in_flight,
+                rtt: status.rtt,
+            }
+        };
+        let brokers = components.iter().filter(|component| component.is_broker());
+        let mut brokers: Vec<_> = brokers.map(view).collect();
+        brokers.sort_by_key(|broker| configured.position(RoleKind::Broker, &broker.name));
+        brokers
+    }
+
+    /// Makes a broker reconnect. Returns whether the broker exists.
+    #[must_use]
+    pub fn reconnect(&self, broker: &str) -> bool {
+        let components = self.components();
+        let is_named =
+            |component: &&ComponentEntry| component.is_broker() && *component.name == *broker;
+        let found = components.iter().find(is_named);
+        found
+            .inspect(|broker| broker.status.request_reconnect())
+            .is_some()
+    }
+
+    /// Returns false while a component cannot write its sessions to the store.
+    #[must_use]
+    pub fn keeps_sessions(&self) -> bool {
+        let components = self.components();
+        components
+            .iter()
+            .all(|component| component.handle.is_persisting())
+    }
+
+    /// Returns a broker that `strict_start` is still waiting for.
+    pub(crate) fn unreached(&self) -> Option<BrokerView> {
+        if !self.is_started() || !self.awaits_brokers.load(Ordering::Relaxed) {
+            return None;
+        }
+        let found = self
+            .brokers()
+            .into_iter()
+            .find(|broker| broker.connects == 0);
+        // Brokers that a later reload adds are not part of the start.
+        self.awaits_brokers
+            .fetch_and(found.is_some(), Ordering::Relaxed);
+        found
+    }
+
+    /// Returns why the brokers keep the gateway from being ready.
+    pub(super) fn broker_problem(&self) -> Option<&'static str> {
+        let brokers = self.brokers();
+        if brokers.iter().any(|broker| broker.missing) || self.unreached().is_some() {
+            return Some("a required broker has not connected yet");
+        }
+        let is_strict = self
+            .config()
+            .is_some_and(|config| config.gateway.strict_readiness);
+        (is_strict && !brokers.iter().all(BrokerView::is_running))
+            .then_some("a broker is disconnected")
+    }
+}

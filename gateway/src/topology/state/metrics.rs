@@ -1,0 +1,96 @@
+//! The metrics of the process as a whole, and the text of `/metrics`.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use prometheus_client::encoding::EncodeMetric as _;
+use prometheus_client::metrics::counter::ConstCounter;
+use weida_bridge::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
+
+use super::State;
+use super::route_metrics::RouteMetrics;
+use crate::telemetry::logging;
+use crate::telemetry::process_metrics::ProcessMetrics;
+
+impl State {
+    /// Returns the root scope of the process's metrics.
+    #[must_use]
+    pub const fn metrics(&self) -> &MetricsScope {
+        &self.metrics
+    }
+
+    /// Makes the components update the gauges that they compute on demand.
+    pub fn refresh_metrics(&self) {
+        for component in self.components().iter() {
+            component.handle.refresh_metrics();
+        }
+    }
+
+    /// Returns all metrics in the OpenMetrics text format.
+    ///
+    /// # Errors
+    /// Fails only if a collector does.
+    pub fn render_metrics(&self) -> Result<String, fmt::Error> {
+        self.refresh_metrics();
+        let mut text = String::with_capacity(64 << 10);
+        self.metrics.encode(&mut text)?;
+        Ok(text)
+    }
+
+    pub(super) fn register_metrics(self: &Arc<Self>) {
+        let build = self.metrics.with_labels(&[
+            ("version", env!("CARGO_PKG_VERSION")),
+            ("commit", option_env!("WEIDA_COMMIT").unwrap_or("unknown")),
+            ("target", std::env::consts::ARCH),
+        ]);
+        build.gauge(&metrics::BUILD_INFO).set(1);
+        self.metrics.register(StateMetrics(Arc::downgrade(self)));
+        self.metrics.register(RouteMetrics(Arc::downgrade(self)));
+        self.metrics.register(ProcessMetrics);
+    }
+}
+
+#[derive(Debug)]
+struct StateMetrics(Weak<State>);
+
+impl Collector for StateMetrics {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let Some(state) = self.0.upgrade() else {
+            return Ok(());
+        };
+        let seconds = |time: SystemTime| {
+            time.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64()
+        };
+        let reloads = state.reloads();
+        let loaded_at = reloads.last_at().unwrap_or(state.start_time);
+        for (metric, value) in [
+            (metrics::START_TIME, seconds(state.start_time)),
+            (metrics::READY, state.is_ready().into()),
+            (metrics::DRAINING, state.is_draining().into()),
+            (metrics::MEMORY_PRESSURE, (state.pressure() as u8).into()),
+            (metrics::CONFIG_GENERATION, reloads.generation() as f64),
+            (
+                metrics::CONFIG_LAST_RELOAD_SUCCESS,
+                reloads.last_succeeded().into(),
+            ),
+            (metrics::CONFIG_LAST_RELOAD_TIMESTAMP, seconds(loaded_at)),
+        ] {
+            metric.describe(&mut encoder)?.encode_gauge(&value)?;
+        }
+        for (metric, count) in [
+            (metrics::LOG_SUPPRESSED, logging::suppressed()),
+            (metrics::AUDIT_LINES, state.audit().written()),
+        ] {
+            ConstCounter::new(count).encode(metric.describe(&mut encoder)?)?;
+        }
+        let mut spans = metrics::SPANS.describe(&mut encoder)?;
+        for (result, count) in state.tracer.load().counts() {
+            ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
+        }
+        Ok(())
+    }
+}

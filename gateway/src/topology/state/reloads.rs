@@ -1,0 +1,102 @@
+//! The active configuration, and the results of reloads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use arc_swap::ArcSwapOption;
+use weida_bridge::metrics::{Counter, MetricsScope, RELOADS};
+
+use crate::config::Loaded;
+
+/// The active configuration, and the results of reloads.
+#[derive(Debug)]
+pub struct Reloads {
+    applied: Counter,
+    rejected: Counter,
+    unchanged: Counter,
+    /// The time of the last reload, and whether it succeeded.
+    last: ArcSwapOption<(SystemTime, bool)>,
+    files_failed: AtomicBool,
+    loaded: ArcSwapOption<Loaded>,
+}
+
+impl Reloads {
+    pub(super) fn new(metrics: &MetricsScope) -> Self {
+        let counter = |result| metrics.with_label("result", result).counter(&RELOADS);
+        Self {
+            applied: counter("applied"),
+            rejected: counter("rejected"),
+            unchanged: counter("unchanged"),
+            last: ArcSwapOption::empty(),
+            files_failed: AtomicBool::new(false),
+            loaded: ArcSwapOption::empty(),
+        }
+    }
+
+    /// Returns the generation of the active configuration, starting at 1.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.applied.get() + 1
+    }
+
+    /// Returns false if the last reload was rejected.
+    #[must_use]
+    pub fn last_succeeded(&self) -> bool {
+        self.last
+            .load()
+            .as_deref()
+            .is_none_or(|(_, succeeded)| *succeeded)
+    }
+
+    /// Returns the time of the last reload, if there was one.
+    #[must_use]
+    pub fn last_at(&self) -> Option<SystemTime> {
+        self.last.load().as_deref().map(|(time, _)| *time)
+    }
+
+    /// Returns the active configuration as it was written.
+    #[must_use]
+    pub fn loaded(&self) -> Arc<Loaded> {
+        self.loaded.load_full().unwrap_or_default()
+    }
+
+    /// Sets the first configuration.
+    pub fn begin(&self, loaded: Arc<Loaded>) {
+        self.loaded.store(Some(loaded));
+    }
+
+    /// Records a reload that activated `loaded`.
+    pub fn applied(&self, loaded: Arc<Loaded>) {
+        self.loaded.store(Some(loaded));
+        self.record(&self.applied, true);
+    }
+
+    /// Records a reload that found no change.
+    pub fn unchanged(&self) {
+        self.record(&self.unchanged, true);
+    }
+
+    /// Records a rejected reload.
+    pub fn rejected(&self) {
+        self.record(&self.rejected, false);
+    }
+
+    /// Records whether the changed certificate and password files are valid. Returns whether the
+    /// previous result was the same.
+    pub fn looked(&self, are_valid: bool) -> bool {
+        self.files_failed.swap(!are_valid, Ordering::Relaxed) != are_valid
+    }
+
+    /// Returns false while a changed certificate or password file is invalid.
+    #[must_use]
+    pub fn files_are_good(&self) -> bool {
+        !self.files_failed.load(Ordering::Relaxed)
+    }
+
+    fn record(&self, counter: &Counter, succeeded: bool) {
+        counter.inc();
+        self.last
+            .store(Some(Arc::new((SystemTime::now(), succeeded))));
+    }
+}

@@ -1,0 +1,72 @@
+//! The counters behind `admin_requests_total`. Label values never come from a client.
+
+use weida_bridge::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
+
+/// The values of the label `handler`. The last one stands for all other paths.
+const HANDLERS: [&str; 21] = [
+    "livez",
+    "readyz",
+    "metrics",
+    "status",
+    "sessions",
+    "config",
+    "reload",
+    "drain",
+    "listeners",
+    "brokers",
+    "routes",
+    "deadletters",
+    "refusals",
+    "topology",
+    "history",
+    "dashboard",
+    "events",
+    "audit",
+    "loglevel",
+    "identity",
+    "unknown",
+];
+/// The `handler` of connections that were rejected before their request was read.
+const REJECTED: &str = "door";
+/// The values of the label `code`. The last one stands for all other codes.
+const CODES: [&str; 11] = [
+    "200", "202", "400", "401", "403", "404", "405", "409", "429", "503", "other",
+];
+
+type ByCode = [Counter; CODES.len()];
+
+/// The requests to the admin API, by handler and status code.
+#[derive(Debug)]
+pub struct Requests {
+    handled: [ByCode; HANDLERS.len()],
+    rejected: ByCode,
+}
+
+impl Requests {
+    pub(super) fn new(metrics: &MetricsScope) -> Self {
+        let counters = |handler: &str| {
+            let scope = metrics.with_label("handler", handler);
+            CODES.map(|code| scope.with_label("code", code).counter(&ADMIN_REQUESTS))
+        };
+        Self {
+            handled: HANDLERS.map(counters),
+            rejected: counters(REJECTED),
+        }
+    }
+
+    /// Counts a response. `handler` is the first segment of the path after `/api/v1/`.
+    pub fn count(&self, handler: &str, status: u16) {
+        self.handled[index(&HANDLERS, handler)][index(&CODES, &status.to_string())].inc();
+    }
+
+    /// Counts a connection that exceeded the connection limit.
+    pub fn count_rejected_connection(&self) {
+        self.rejected[index(&CODES, "503")].inc();
+    }
+}
+
+/// Returns the position of `value`, or the last one.
+fn index(values: &[&str], value: &str) -> usize {
+    let position = values.iter().position(|known| *known == value);
+    position.unwrap_or(values.len() - 1)
+}

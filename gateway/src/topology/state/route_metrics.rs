@@ -1,0 +1,205 @@
+//! Exports the `route_*` metrics. The engines count in plain integers, which each scrape reads.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use prometheus_client::encoding::EncodeMetric;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use tokio::time::Instant;
+use weida_bridge::Counters;
+use weida_bridge::metrics::{
+    self, BreakerState, Collector, CopyDropCause, DescriptorEncoder, Metric, RefusedCause,
+    ReportLossCause, RetryCause, RouteState,
+};
+
+use super::State;
+use crate::topology::route::RouteHandle;
+use crate::topology::route::stats::LoopKind;
+
+/// The collector for all routes of a process.
+#[derive(Debug)]
+pub(super) struct RouteMetrics(pub(super) Weak<State>);
+
+impl Collector for RouteMetrics {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let routes = self.0.upgrade().map(|state| state.routes());
+        let Some(routes) = routes.filter(|routes| !routes.is_empty()) else {
+            return Ok(());
+        };
+        // One copy of the counters per route, so that they balance within a scrape.
+        let with_counters =
+            |route: &Arc<RouteHandle>| (Arc::clone(route), route.engine().counters());
+        let mut writer = Writer {
+            encoder,
+            routes: routes.iter().map(with_counters).collect(),
+        };
+        writer.totals()?;
+        writer.causes()?;
+        writer.gauges(Instant::now())?;
+        writer.single(&metrics::ROUTE_LATENCY, |route, _| route.engine().latency())?;
+        writer.single(&metrics::ROUTE_ATTEMPT, |route, _| {
+            route.engine().attempt_time()
+        })
+    }
+}
+
+type Reader = fn(&RouteHandle, &Counters) -> u64;
+
+struct Writer<'a> {
+    encoder: DescriptorEncoder<'a>,
+    routes: Vec<(Arc<RouteHandle>, Counters)>,
+}
+
+impl Writer<'_> {
+    fn totals(&mut self) -> fmt::Result {
+        let totals: [(Metric, Reader); 13] = [
+            (metrics::ROUTE_RECEIVED, |_, counters| counters.received),
+            (metrics::ROUTE_RECEIVED_BYTES, |_, counters| {
+                counters.received_bytes
+            }),
+            (metrics::ROUTE_DELIVERED, |_, counters| counters.delivered),
+            (metrics::ROUTE_DELIVERED_BYTES, |_, counters| {
+                counters.delivered_bytes
+            }),
+            (metrics::ROUTE_FILTERED, |_, counters| counters.filtered),
+            (metrics::ROUTE_EXPIRED, |_, counters| counters.expired),
+            (metrics::ROUTE_INDETERMINATE, |_, counters| {
+                counters.indeterminate
+            }),
+            (metrics::ROUTE_REQUEUED, |_, counters| counters.requeued),
+            (metrics::ROUTE_DUPLICATES_POSSIBLE, |_, counters| {
+                counters.duplicates_possible
+            }),
+            (metrics::ROUTE_DUPLICATES_SUPPRESSED, |_, counters| {
+                counters.duplicates_suppressed
+            }),
+            (metrics::NAMES_RESPELLED, |route, _| {
+                route.stats().names_respelled()
+            }),
+            (metrics::ROUTE_REDIALS, |route, _| route.stats().redials()),
+            (metrics::ROUTE_DEAD_LETTERS_REMOVED, |route, _| {
+                route.letters().map_or(0, |letters| letters.overwritten())
+            }),
+        ];
+        totals.iter().try_for_each(|(metric, read)| {
+            self.single(metric, |route, counters| {
+                ConstCounter::new(read(route, counters))
+            })
+        })
+    }
+
+    fn causes(&mut self) -> fmt::Result {
+        let count = |label: &'static str, value: u64| (label, ConstCounter::new(value));
+        self.labelled(&metrics::ROUTE_DROPPED, |_, counters| {
+            let causes = counters.dropped.iter();
+            causes
+                .map(|(cause, value)| count(cause.as_str(), value))
+                .collect()
+        })?;
+        self.labelled(&metrics::ROUTE_DEAD_LETTERED, |_, counters| {
+            let causes = counters.dead_lettered.iter();
+            causes
+                .map(|(cause, value)| count(cause.as_str(), value))
+                .collect()
+        })?;
+        self.labelled(&metrics::ROUTE_RETRIES, |_, counters| {
+            let read = |cause: &RetryCause| count(cause.as_str(), counters.retries(*cause));
+            RetryCause::ALL.iter().map(read).collect()
+        })?;
+        self.labelled(&metrics::ROUTE_REFUSED, |route, _| {
+            let read = |cause: &RefusedCause| count(cause.as_str(), route.stats().refusals(*cause));
+            RefusedCause::ALL.iter().map(read).collect()
+        })?;
+        self.labelled(&metrics::LOOP_SUPPRESSED, |route, _| {
+            let read = |kind: LoopKind| count(kind.as_str(), route.stats().loops(kind));
+            LoopKind::ALL.map(read).into()
+        })?;
+        self.labelled(&metrics::ROUTE_REPORTS_LOST, |route, _| {
+            let read =
+                |cause: &ReportLossCause| count(cause.as_str(), route.reports().lost(*cause));
+            ReportLossCause::ALL.iter().map(read).collect()
+        })?;
+        self.labelled(&metrics::ROUTE_COPIES_DROPPED, |route, _| {
+            let topics = route.topic_drops();
+            let read = |cause: &CopyDropCause| {
+                let counts = topics.iter().map(|topic| topic.count(*cause));
+                count(cause.as_str(), counts.sum())
+            };
+            CopyDropCause::ALL.iter().map(read).collect()
+        })
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+    fn gauges(&mut self, now: Instant) -> fmt::Result {
+        let levels: [(Metric, Reader); 5] = [
+            (metrics::ROUTE_IN_FLIGHT, |_, counters| counters.in_flight),
+            (metrics::ROUTE_QUEUED, |_, counters| counters.queued),
+            (metrics::ROUTE_QUEUED_BYTES, |_, counters| {
+                counters.queued_bytes
+            }),
+            (metrics::ROUTE_SPOOLED_BYTES, |_, counters| {
+                counters.spooled_bytes
+            }),
+            (metrics::ROUTE_DEAD_LETTERS, |route, _| {
+                route.letters().map_or(0, |letters| letters.held().0 as u64)
+            }),
+        ];
+        for (metric, read) in levels {
+            self.single(&metric, |route, counters| {
+                ConstGauge::new(read(route, counters) as f64)
+            })?;
+        }
+        self.single(&metrics::ROUTE_OLDEST_AGE, |route, _| {
+            ConstGauge::new(route.oldest_age(now).as_secs_f64())
+        })?;
+        self.single(&metrics::ROUTE_DIFFERENCE, |_, counters| {
+            ConstGauge::new(counters.difference() as f64)
+        })?;
+        let flag = |is_set: bool| ConstGauge::new(f64::from(is_set));
+        self.labelled(&metrics::ROUTE_STATE, |route, _| {
+            let (current, _) = route.state(now);
+            let read = |state: &RouteState| (state.as_str(), flag(*state == current));
+            RouteState::ALL.iter().map(read).collect()
+        })?;
+        self.labelled(&metrics::ROUTE_BREAKER_STATE, |route, _| {
+            let current = route.engine().breaker_state();
+            let read = |state: &BreakerState| (state.as_str(), flag(*state == current));
+            BreakerState::ALL.iter().map(read).collect()
+        })?;
+        self.labelled(&metrics::ROUTE_TENANT, |route, _| {
+            let tenant = route.config().route.tenant.as_deref();
+            vec![(tenant.unwrap_or_default(), flag(true))]
+        })
+    }
+
+    /// Writes a metric with one series per route.
+    fn single<T: EncodeMetric>(
+        &mut self,
+        metric: &Metric,
+        read: impl Fn(&RouteHandle, &Counters) -> T,
+    ) -> fmt::Result {
+        let mut family = metric.describe(&mut self.encoder)?;
+        for (route, counters) in &self.routes {
+            let labels = [("route", route.id().as_str())];
+            read(route, counters).encode(family.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a metric with two labels. `read` returns a series for each value of the second one.
+    fn labelled<T: EncodeMetric>(
+        &mut self,
+        metric: &Metric,
+        read: impl for<'r> Fn(&'r RouteHandle, &Counters) -> Vec<(&'r str, T)>,
+    ) -> fmt::Result {
+        let mut family = metric.describe(&mut self.encoder)?;
+        for (route, counters) in &self.routes {
+            for (value, series) in read(route, counters) {
+                let labels = [("route", route.id().as_str()), (metric.labels[1], value)];
+                series.encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}

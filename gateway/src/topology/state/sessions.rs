@@ -1,0 +1,164 @@
+//! The client sessions of all listeners, under numbers that are unique in the process.
+//!
+//! Each adapter numbers its own sessions below 2^40, and the bits above identify the adapter.
+//! Clients in the [`Roster`] come after all of those.
+
+use serde::Serialize;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+use weida_bridge::Principal;
+use weida_bridge::adapter::{AnyAdapter, ClientSession, RoleKind};
+use weida_bridge::roster::{Client, Roster};
+
+use super::State;
+
+/// The number of bits in an adapter's own session numbers.
+const SESSION_BITS: u32 = 40;
+/// The lowest number of a client in the roster. It leaves room for 256 adapters.
+const ROSTER_BASE: u64 = 1 << (SESSION_BITS + 8);
+
+/// A client session on a listener.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+pub struct SessionInfo {
+    /// Session number, assigned by the gateway.
+    pub number: u64,
+    /// Protocol of the session.
+    pub protocol: String,
+    /// Listener that the client last connected to.
+    pub listener: Option<String>,
+    /// Tenant that owns the listener.
+    pub tenant: Option<String>,
+    /// Client ID as sent by the client. Not authenticated.
+    pub unproved_id: String,
+    /// Authenticated principal, or `anonymous`.
+    pub principal: String,
+    /// Remote address. Absent while the client is disconnected.
+    pub address: Option<String>,
+    /// Whether the client is connected.
+    pub connected: bool,
+    /// Seconds since the client connected.
+    pub for_seconds: Option<u64>,
+    /// Seconds since the client last sent data. Some protocols do not count heartbeats.
+    pub silent_seconds: Option<u64>,
+    /// Messages sent to the client and not yet acknowledged.
+    pub in_flight: u64,
+    /// Number of subscriptions.
+    pub filters: u64,
+    /// Messages queued for the client or in flight to it.
+    pub queued: u64,
+    /// Size of those messages in bytes.
+    pub queued_bytes: u64,
+}
+
+impl SessionInfo {
+    fn new(base: u64, protocol: &str, session: ClientSession) -> Self {
+        let (age, silence) = session.ages.unzip();
+        Self {
+            number: base + session.number,
+            protocol: protocol.to_owned(),
+            listener: session.listener,
+            tenant: None,
+            unproved_id: session.client_id,
+            principal: session.principal,
+            address: session.address,
+            connected: session.connected,
+            for_seconds: age.map(|age| age.as_secs()),
+            silent_seconds: silence.map(|silence| silence.as_secs()),
+            in_flight: session.load.in_flight as u64,
+            filters: session.load.filters as u64,
+            queued: session.load.queued as u64,
+            queued_bytes: session.load.queued_bytes as u64,
+        }
+    }
+}
+
+fn roster_session(number: u64, client: &dyn Client) -> ClientSession {
+    let shown = client.shown();
+    let principal = shown.principal.clone().unwrap_or_else(Principal::anonymous);
+    ClientSession {
+        number,
+        listener: Some(shown.listener.to_string()),
+        client_id: shown.foreign.to_string(),
+        principal: principal.to_string(),
+        address: shown.address.clone(),
+        connected: true,
+        ages: Some(client.activity().ages(Instant::now())),
+        load: client.load(),
+    }
+}
+
+impl State {
+    /// Adds the roster's clients to the sessions. Later calls have no effect.
+    pub fn set_roster(&self, roster: Roster) {
+        // The roster counts from 0. A number from before a restart must not end another client.
+        let base = ROSTER_BASE + u64::from(rand::random::<u32>());
+        self.roster.get_or_init(|| (roster, base));
+    }
+
+    /// Returns all sessions, ordered by number.
+    #[must_use]
+    pub fn sessions(&self) -> Vec<SessionInfo> {
+        let mut sessions = Vec::new();
+        for component in self.components().iter() {
+            let (base, protocol) = (
+                self.session_base(&component.adapter),
+                component.adapter.protocol,
+            );
+            let own = component.handle.sessions().into_iter();
+            sessions.extend(own.map(|session| SessionInfo::new(base, protocol, session)));
+        }
+        if let Some((roster, base)) = self.roster.get() {
+            sessions.extend(roster.clients().into_iter().map(|(number, client)| {
+                SessionInfo::new(
+                    *base,
+                    client.shown().adapter,
+                    roster_session(number, &*client),
+                )
+            }));
+        }
+        sessions.sort_by_key(|session| session.number);
+        // Components of one adapter may share a session table.
+        sessions.dedup_by_key(|session| session.number);
+        let configured = self.configured.load();
+        for session in &mut sessions {
+            if let Some(instance) = session
+                .listener
+                .as_ref()
+                .and_then(|name| configured.listener(name))
+            {
+                session.protocol = instance.adapter.protocol.to_owned();
+                session.tenant = instance
+                    .listener()
+                    .and_then(|listener| listener.tenant.clone());
+            }
+        }
+        sessions
+    }
+
+    /// Disconnects a session, and with `purge` also deletes it. Returns whether that had an effect.
+    #[must_use]
+    pub fn end_session(&self, number: u64, purge: bool) -> bool {
+        if let Some((roster, base)) = self.roster.get()
+            && let Some(number) = number.checked_sub(*base)
+        {
+            return roster
+                .clients()
+                .get(&number)
+                .inspect(|client| client.end())
+                .is_some();
+        }
+        let own_number = number % (1 << SESSION_BITS);
+        self.components().iter().any(|component| {
+            self.session_base(&component.adapter) == number - own_number
+                && component.handle.end_session(own_number, purge)
+        })
+    }
+
+    /// Returns the number of an adapter's session 0. It does not change with a reload.
+    fn session_base(&self, adapter: &AnyAdapter) -> u64 {
+        let loaded = self.reloads.loaded();
+        let listeners = loaded.input.adapters.iter();
+        let listeners = listeners.filter(|known| known.role == RoleKind::Listener);
+        (listeners.take_while(|known| *known != adapter).count() as u64) << SESSION_BITS
+    }
+}

@@ -1,0 +1,313 @@
+//! The ACL of a weida listener.
+//!
+//! A decision depends only on the key that the transport has proved, and on the path. The first
+//! rule that names the peer decides, and everything else is denied.
+//!
+//! | Denied | The peer gets |
+//! | --- | --- |
+//! | subscription | no answer: the subscription is recorded, and its copies are dropped and counted |
+//! | push | a stream stopped with REJECTED |
+//! | request | ERROR REJECTED |
+
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tracing::info;
+use weida::{IncomingTransfer, SubscriptionRequest};
+use weida_bridge::auth::{AclRule, PrincipalKind, PrincipalPattern};
+use weida_bridge::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
+use weida_bridge::{Claim, Fabric, TurnedAway};
+use weida_core::{Fingerprint, PeerIdentity};
+
+/// The ACL of one listener. Clones share the rules, which a reload replaces.
+#[derive(Clone)]
+pub(super) struct Acl(Arc<Inner>);
+
+struct Inner {
+    listener: Arc<str>,
+    rules: ArcSwap<Vec<Rule>>,
+    /// By operation, and then by cause.
+    refusals: Vec<Vec<Counter>>,
+    gateway: Arc<dyn Fabric>,
+}
+
+/// An [`AclRule`] whose principals can be matched without formatting a key.
+#[derive(PartialEq)]
+struct Rule {
+    any_key: bool,
+    principals: Vec<Principal>,
+    written: AclRule,
+}
+
+impl Rule {
+    fn new(rule: &AclRule) -> Self {
+        let patterns = || {
+            rule.principals
+                .iter()
+                .map(|pattern| -> &PrincipalPattern { pattern })
+        };
+        let principal = |pattern: &PrincipalPattern| match pattern.kind() {
+            PrincipalKind::Anonymous => Some(Principal::Anonymous),
+            _ => pattern
+                .parts()
+                .0
+                .strip_prefix("peer:")?
+                .parse()
+                .ok()
+                .map(Principal::Key),
+        };
+        Self {
+            any_key: patterns().any(|pattern| pattern.parts() == ("peer:", true)),
+            principals: patterns().filter_map(principal).collect(),
+            written: rule.clone(),
+        }
+    }
+
+    fn names(&self, principal: Principal) -> bool {
+        self.any_key && matches!(principal, Principal::Key(_))
+            || self.principals.contains(&principal)
+    }
+
+    fn allows(&self, op: RefusedOp, path: &str) -> bool {
+        let rule = &self.written;
+        let lists = |paths: &[String]| paths.iter().any(|listed| listed == "*" || listed == path);
+        match op {
+            RefusedOp::Connect => true,
+            RefusedOp::Publish => lists(&rule.publish) && !lists(&rule.deny_publish),
+            RefusedOp::Subscribe => lists(&rule.subscribe) && !lists(&rule.deny_subscribe),
+        }
+    }
+}
+
+impl Acl {
+    /// Creates an ACL that denies everything. `metrics` must have the `listener` label.
+    pub(super) fn new(
+        listener: &Arc<str>,
+        metrics: &MetricsScope,
+        gateway: Arc<dyn Fabric>,
+    ) -> Self {
+        let counters = |op: &RefusedOp| {
+            let counter = |cause: &RefusedCause| {
+                let labels = [("op", op.as_str()), ("cause", cause.as_str())];
+                metrics.with_labels(&labels).counter(&LISTENER_REFUSED)
+            };
+            RefusedCause::ALL.iter().map(counter).collect()
+        };
+        Self(Arc::new(Inner {
+            listener: Arc::clone(listener),
+            rules: ArcSwap::default(),
+            refusals: RefusedOp::ALL.iter().map(counters).collect(),
+            gateway,
+        }))
+    }
+
+    pub(super) fn listener(&self) -> &str {
+        &self.0.listener
+    }
+
+    /// Applies those of `rules` that concern this listener, and returns whether they have changed.
+    pub(super) fn set_rules(&self, rules: &[AclRule]) -> bool {
+        let own = rules.iter().filter(|rule| rule.applies_to(self.listener()));
+        let rules = Arc::new(own.map(Rule::new).collect::<Vec<_>>());
+        self.0.rules.swap(Arc::clone(&rules)) != rules
+    }
+
+    /// Counts a refused operation.
+    pub(super) fn count_refusal(&self, op: RefusedOp, cause: RefusedCause) {
+        self.0.refusals[op as usize][cause as usize].inc();
+    }
+
+    /// Returns whether a subscriber may get copies. A denial is logged and counted.
+    pub(super) fn may_subscribe(&self, request: &SubscriptionRequest<'_>) -> bool {
+        let principal = Principal::of(request.peer);
+        let allowed = self.allows(RefusedOp::Subscribe, principal, request.path);
+        if !allowed {
+            self.record_denial(RefusedOp::Subscribe, principal, None, request.path);
+            info!(
+                code = "GRT001",
+                listener = self.listener(),
+                op = RefusedOp::Subscribe.as_str(),
+                path = request.path,
+                filter = ?Claim(request.filter),
+                peer = %principal,
+                "access denied: no matching grant"
+            );
+        }
+        allowed
+    }
+
+    /// Returns whether `peer` could subscribe at `path`, without recording a denial.
+    pub(super) fn would_subscribe(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+        self.allows(RefusedOp::Subscribe, Principal::of(peer), path)
+    }
+
+    /// Returns whether the sender may push or request at `path`. A denial is logged and counted.
+    pub(super) fn may_publish(&self, transfer: &IncomingTransfer, path: &str) -> bool {
+        let meta = transfer.meta();
+        let principal = Principal::of(meta.peer.as_ref());
+        let allowed = self.allows(RefusedOp::Publish, principal, path);
+        if !allowed {
+            let address = transfer.remote_address().map(|address| address.to_string());
+            self.record_denial(RefusedOp::Publish, principal, address, path);
+            info!(
+                code = "GRT001",
+                listener = self.listener(),
+                op = RefusedOp::Publish.as_str(),
+                path,
+                topic = meta.topic.as_deref().map(Claim).map(tracing::field::debug),
+                peer = %principal,
+                addr = transfer.remote_address().map(tracing::field::display),
+                "access denied: no matching grant"
+            );
+        }
+        allowed
+    }
+
+    fn allows(&self, op: RefusedOp, principal: Principal, path: &str) -> bool {
+        let rules = self.0.rules.load();
+        let first = rules.iter().find(|rule| rule.names(principal));
+        first.is_some_and(|rule| rule.allows(op, path))
+    }
+
+    fn record_denial(
+        &self,
+        op: RefusedOp,
+        principal: Principal,
+        address: Option<String>,
+        path: &str,
+    ) {
+        let cause = RefusedCause::NotAuthorized;
+        self.count_refusal(op, cause);
+        self.0.gateway.turned_away(&TurnedAway {
+            principal: Some(principal.to_string()),
+            address,
+            name: Some(path.to_owned()),
+            ..TurnedAway::new(self.listener(), op, cause.as_str())
+        });
+    }
+}
+
+/// What the transport has proved about a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Principal {
+    Anonymous,
+    Key(Fingerprint),
+    /// A process that the kernel has identified. No rule can name it.
+    Local,
+}
+
+impl Principal {
+    pub(super) fn of(peer: Option<&PeerIdentity>) -> Self {
+        peer.map_or(Self::Anonymous, |peer| {
+            peer.key().map_or(Self::Local, Self::Key)
+        })
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anonymous => f.write_str("anonymous"),
+            Self::Key(key) => key.fmt(f),
+            Self::Local => f.write_str("local principal"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::MemoryFabric;
+    use weida_bridge::config::Diagnostics;
+    use weida_bridge::config::testing::section;
+
+    use super::*;
+
+    fn key(number: u8) -> Principal {
+        Principal::Key(Fingerprint::of_spki(&[number]))
+    }
+
+    /// Returns the ACL of the listener `own`. Each rule is a principal and its other keys.
+    fn acl(rules: &[(&str, &str)]) -> Acl {
+        let parse = |(principal, keys): &(&str, &str)| {
+            let text = format!("principals = [\"{principal}\"]\n{keys}");
+            section(&text).parse(&mut Diagnostics::default()).unwrap()
+        };
+        let gateway = Arc::new(MemoryFabric::default());
+        let acl = Acl::new(&"own".into(), &MetricsScope::default(), gateway);
+        acl.set_rules(&rules.iter().map(parse).collect::<Vec<_>>());
+        acl
+    }
+
+    impl Acl {
+        fn publishes(&self, principal: Principal, path: &str) -> bool {
+            self.allows(RefusedOp::Publish, principal, path)
+        }
+
+        fn subscribes(&self, principal: Principal, path: &str) -> bool {
+            self.allows(RefusedOp::Subscribe, principal, path)
+        }
+    }
+
+    #[test]
+    fn everything_is_denied_by_default() {
+        let acl = acl(&[]);
+        assert!(!acl.subscribes(key(1), "/a") && !acl.publishes(key(1), "/a"));
+        assert!(!acl.publishes(Principal::Anonymous, "/a"));
+    }
+
+    #[test]
+    fn proved_key_and_path_decide() {
+        let peer = format!("peer:{}", key(1));
+        let acl = acl(&[(&peer, "publish = ['/in']\nsubscribe = ['/out']")]);
+        assert!(acl.publishes(key(1), "/in") && acl.subscribes(key(1), "/out"));
+        assert!(!acl.publishes(key(1), "/out") && !acl.publishes(key(2), "/in"));
+        assert!(!acl.publishes(Principal::Anonymous, "/in"));
+    }
+
+    #[test]
+    fn paths_are_compared_whole() {
+        let acl = acl(&[("peer:*", "publish = ['/in', '/a/*']\nsubscribe = ['/out']")]);
+        assert!(acl.publishes(key(1), "/in") && acl.publishes(key(1), "/a/*"));
+        for other in ["/in/", "/in/x", "/IN", "/i", "/a/b", "/a/", "/%69n"] {
+            assert!(!acl.publishes(key(1), other), "{other}");
+        }
+        for other in ["/out/#", "/out.a", "/outer"] {
+            assert!(!acl.subscribes(key(1), other), "{other}");
+        }
+    }
+
+    #[test]
+    fn anonymous_peers_keys_and_local_principals_are_distinct() {
+        let principals = [key(1), Principal::Anonymous, Principal::Local];
+        for (pattern, expected) in [
+            ("peer:*", [true, false, false]),
+            ("anonymous", [false, true, false]),
+        ] {
+            let acl = acl(&[(pattern, "publish = ['*']")]);
+            assert_eq!(
+                principals.map(|principal| acl.publishes(principal, "/a")),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn deny_lists_take_precedence() {
+        let keys = "publish = ['*']\nsubscribe = ['*']\ndeny_publish = ['/admin']\ndeny_subscribe = ['/secret']";
+        let acl = acl(&[("peer:*", keys)]);
+        assert!(acl.publishes(key(1), "/in") && !acl.publishes(key(1), "/admin"));
+        assert!(acl.subscribes(key(1), "/admin") && !acl.subscribes(key(1), "/secret"));
+    }
+
+    #[test]
+    fn first_matching_rule_of_the_listener_decides() {
+        let acl = acl(&[
+            ("peer:*", "listener = 'other'\npublish = ['/other']"),
+            (&format!("peer:{}", key(1)), ""),
+            ("peer:*", "listener = 'own'\npublish = ['/in']"),
+        ]);
+        assert!(acl.publishes(key(2), "/in") && !acl.publishes(key(2), "/other"));
+        assert!(!acl.publishes(key(1), "/in"));
+    }
+}

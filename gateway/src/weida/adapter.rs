@@ -1,0 +1,314 @@
+//! What weida ends can guarantee, and the checks across listeners and routes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
+    Rejections, SinkCaps, SourceCaps, Streaming, Support, Task, WatchedCounter,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{Bind, Diagnostics, ListenerConfig};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA};
+use weida_core::validate_endpoint_path;
+
+use super::component::WeidaComponent;
+use super::config::{
+    ListenerOptions, SinkConfig, SinkPattern, SourceConfig, SourcePattern, check_address,
+};
+use super::demand::MAX_FILTERS;
+use super::dial::NOT_CONNECTED;
+
+/// The weida listeners and route ends of the gateway.
+#[derive(Debug)]
+pub(super) struct WeidaAdapter;
+
+pub(super) type Spec = ComponentSpec<WeidaAdapter>;
+
+impl Adapter for WeidaAdapter {
+    const PROTOCOL: &'static str = "weida";
+    const TITLE: &'static str = "weida";
+    const SHARED: bool = true;
+    const END_KEY: Option<&'static str> = Some("weida");
+    const WATCHED: &'static [WatchedCounter] = super::metrics::WATCHED;
+
+    type Role = ListenerConfig;
+    type Options = ListenerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = WeidaComponent;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let section = &instance.section;
+        let unused = [
+            "auth",
+            "tls",
+            "allow_plaintext_password",
+            "max_sessions",
+            "handshake_timeout",
+            "tenant",
+        ];
+        section.reject(&unused, "a weida listener", out);
+        if let Some(path) = &instance.options.acl_query_path
+            && let Err(error) = validate_endpoint_path(path)
+        {
+            let message = format!("{path:?} is not a weida path: {error}");
+            let help = "write a path that starts with `/`: `acl_query_path = \"/may-i\"`";
+            out.error("E032", section.value("acl_query_path"), message, help);
+        }
+        InstanceCaps {
+            addresses: Vec::from_iter(Bind::check(&instance.common.bind, false, section, out)),
+            is_udp: true,
+            principals: vec![match instance.options.require_client_identity {
+                true => PrincipalKind::Peer,
+                false => PrincipalKind::Anonymous,
+            }],
+            ..InstanceCaps::default()
+        }
+    }
+
+    fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
+        if pattern == "*" || validate_endpoint_path(pattern).is_ok() {
+            return Ok(());
+        }
+        let error = ComponentError::new(format!("{pattern:?} is not a weida path"));
+        Err(error.with_help("write a whole path such as \"/events\", or \"*\" for all paths"))
+    }
+
+    fn source_exchange(source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match source.pattern() {
+            SourcePattern::Reply => Exchange::Request,
+            SourcePattern::Subscribe | SourcePattern::Pull => Exchange::OneWay,
+        }
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match sink.pattern() {
+            SinkPattern::Request => Exchange::Request,
+            SinkPattern::Publish | SinkPattern::Push => Exchange::OneWay,
+        }
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        let (pattern, binds) = (source.pattern(), source.path().is_some());
+        source.pattern = Some(pattern);
+        source.check_topic(cx.section, out);
+        let caps = SourceCaps {
+            node: check_address(&mut source.weida, binds, cx, out),
+            address: Some(source.weida.clone()),
+            filters: source
+                .filters()
+                .iter()
+                .map(|filter| filter.as_str().to_owned())
+                .collect(),
+            ..SourceCaps::new(&WEIDA)
+        };
+        match pattern {
+            SourcePattern::Subscribe => SourceCaps {
+                acks: Support::No("a weida publisher does not wait for acknowledgements"),
+                fan_out: true,
+                can_hold: false,
+                rejections: Rejections::Unsupported,
+                until_connected: Some(NOT_CONNECTED),
+                ..caps
+            },
+            // A pusher that orders no report has its receipt before the route sees the message.
+            SourcePattern::Pull => SourceCaps {
+                is_queue: true,
+                can_hold: false,
+                rejections: Rejections::Lost,
+                streaming: Streaming::Supported,
+                ..caps
+            },
+            SourcePattern::Reply => caps,
+        }
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        let (pattern, binds) = (sink.pattern(), sink.path().is_some());
+        sink.pattern = Some(pattern);
+        let caps = match pattern {
+            SinkPattern::Publish => SinkCaps {
+                fan_out: true,
+                immediate: true,
+                spool: Support::No("weida subscribers get a message at once or never"),
+                unroutable: Unroutable::Filter,
+                ..SinkCaps::unconfirmed(&WEIDA, "weida subscribers do not acknowledge")
+            },
+            SinkPattern::Push => SinkCaps {
+                fixed_destination: true,
+                confirms: Level::Accepted,
+                max_ack: (Level::Processed, "there is no higher level"),
+                peer_reports: true,
+                streaming: Streaming::Supported,
+                ..SinkCaps::new(&WEIDA)
+            },
+            SinkPattern::Request => SinkCaps {
+                max_ack: (
+                    Level::Receipt,
+                    "a weida replier confirms only the receipt, or replies",
+                ),
+                acks_before_reply: true,
+                limits_attempts: true,
+                ..SinkCaps::new(&WEIDA)
+            },
+        };
+        let max_topic_bytes = cx.scope.settings.limits.max_topic_bytes.get();
+        SinkCaps {
+            node: check_address(&mut sink.weida, binds, cx, out),
+            address: Some(sink.weida.clone()),
+            template: sink.topic.clone(),
+            // The default is the frame header's limit, which does not apply between gateways.
+            max_topic_bytes: (max_topic_bytes < WEIDA.longest()).then_some(max_topic_bytes),
+            until_connected: (!binds).then_some(NOT_CONNECTED),
+            ..caps
+        }
+    }
+
+    fn validate(specs: &mut [Spec], out: &mut Diagnostics) {
+        for spec in specs {
+            check_shared_paths(spec, out);
+            check_filter_count(spec, out);
+            check_acl(spec, out);
+        }
+    }
+
+    async fn build(
+        spec: &Spec,
+        cx: ComponentContext,
+    ) -> Result<(WeidaComponent, Task), ComponentError> {
+        WeidaComponent::build(spec, &cx)
+    }
+}
+
+/// A route end that binds a path.
+pub(super) struct BoundEnd<'a> {
+    pub(super) route: &'a RouteId,
+    pub(super) path: &'a str,
+    /// `None` for a publisher.
+    pub(super) pattern: Option<SourcePattern>,
+    section: &'a weida_bridge::config::Section,
+}
+
+pub(super) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
+    let sinks = spec.sinks.iter().filter_map(|sink| {
+        Some(BoundEnd {
+            route: &sink.spec.route.id,
+            path: sink.config.path()?,
+            pattern: None,
+            section: &sink.section,
+        })
+    });
+    let sources = spec.sources.iter().filter_map(|source| {
+        Some(BoundEnd {
+            route: &source.spec.route.id,
+            path: source.config.path()?,
+            pattern: source.config.pattern,
+            section: &source.section,
+        })
+    });
+    sinks.chain(sources).collect()
+}
+
+/// Checks that only publishers share a path.
+fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
+    let ends = bound_ends(spec);
+    for (index, end) in ends.iter().enumerate() {
+        let path = end.path;
+        let mut listeners = spec.instances.iter();
+        let queried =
+            listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
+        let message = match (
+            queried,
+            ends[..index].iter().find(|first| first.path == path),
+        ) {
+            (Some(listener), _) => format!("{path} is the `acl_query_path` of `{}`", listener.name),
+            (None, Some(first)) if first.pattern != end.pattern => {
+                format!("route `{}` binds {path} with another pattern", first.route)
+            }
+            (None, Some(first)) if first.pattern.is_some() => {
+                format!(
+                    "route `{}` already receives what peers send to {path}",
+                    first.route
+                )
+            }
+            (None, _) => continue,
+        };
+        out.error(
+            "E034",
+            end.section.value("weida"),
+            message,
+            "choose another path for this route",
+        );
+    }
+}
+
+/// Checks the filters of the routes that share the connection to one publisher.
+fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
+    let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
+    for source in spec
+        .sources
+        .iter()
+        .filter(|source| source.config.path().is_none())
+    {
+        let url = &source.config.weida;
+        let filters = by_url.entry(url).or_default();
+        let did_fit = filters.len() <= MAX_FILTERS;
+        filters.extend(source.config.filters());
+        if did_fit && filters.len() > MAX_FILTERS {
+            let message = format!(
+                "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the publisher would close their connection"
+            );
+            let help = "combine filters with wildcards, or publish some topics at a second path";
+            out.error("E043", source.section.value("topic"), message, help);
+        }
+    }
+}
+
+fn check_acl(spec: &Spec, out: &mut Diagnostics) {
+    let ends = bound_ends(spec);
+    for rule in &spec.acl {
+        let mut listeners = spec
+            .instances
+            .iter()
+            .filter(|listener| rule.applies_to(&listener.name));
+        let open = listeners.find(|listener| !listener.options.require_client_identity);
+        if let Some(listener) = open.filter(|_| rule.rate.is_some()) {
+            let message = format!(
+                "`{}` cannot tell its peers apart to limit their rate",
+                listener.name
+            );
+            let help = "set `listener` to an MQTT listener in this rule, or remove `rate`";
+            out.error("E024", rule.section.key("rate"), message, help);
+        }
+        // The paths of a rule for all listeners may be topics of another protocol.
+        if rule.listener.is_none() {
+            continue;
+        }
+        for (key, paths, verb) in [
+            ("publish", &rule.publish, "receives"),
+            ("subscribe", &rule.subscribe, "publishes"),
+        ] {
+            let fits = |end: &&BoundEnd<'_>| end.pattern.is_some() == (key == "publish");
+            for (index, path) in paths.iter().enumerate() {
+                if path.starts_with('/') && !ends.iter().filter(fits).any(|end| end.path == path) {
+                    let help = "write the whole path of a route, or remove this entry";
+                    let message = format!("no route {verb} at {path}");
+                    out.warning("W010", rule.section.item(key, index), message, help);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! The running weida runtime, and how it follows a reload.
+
+use std::collections::HashSet;
+use std::future::ready;
+use std::panic::resume_unwind;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
+use weida_bridge::adapter::{ComponentError, PreparedReload, Reload, ReloadPlan, Task};
+use weida_bridge::auth::AclRule;
+use weida_bridge::config::{Bind, IdentitySettings, TrustEntry};
+use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId};
+
+use super::adapter::{Spec, WeidaAdapter, bound_ends};
+use super::listener::{Listener, max_message_bytes};
+use super::metrics::{RuntimeMetrics, peer_connections};
+use super::routes::{ActiveRoutes, RouteChanges};
+use crate::process::identity;
+use crate::topology::Peers;
+use crate::topology::drain::DrainPhases;
+
+/// How long the task of a removed component may take to finish its last transfers.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The handle to the weida runtime.
+pub(super) struct WeidaComponent(Arc<Shared>);
+
+struct Shared {
+    node: Node,
+    active: Mutex<Active>,
+    /// The tasks of the last reload, until the component's own task spawns them.
+    queued: Mutex<Vec<BoxFuture<'static, ()>>>,
+    has_queued: Notify,
+    metrics: RuntimeMetrics,
+}
+
+/// What all configurations of the component share.
+pub(super) struct Node {
+    pub(super) runtime: Runtime,
+    pub(super) identity: Identity,
+    pub(super) trust: TrustSource,
+    pub(super) phases: Arc<DrainPhases>,
+    /// Stops the sources.
+    pub(super) stop_sources: CancellationToken,
+    /// Stops the sinks and the outgoing connections.
+    pub(super) stop_sinks: CancellationToken,
+}
+
+#[derive(Default)]
+struct Active {
+    listeners: Vec<Listener>,
+    routes: ActiveRoutes,
+}
+
+impl Node {
+    pub(super) fn client_tls(&self) -> ClientTls {
+        ClientTls::new(self.trust.clone()).with_identity(self.identity.clone())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn trust(settings: &IdentitySettings) -> Trust {
+    let entries = settings.trust.iter();
+    entries.fold(Trust::by_address(), |trust, entry| match entry {
+        TrustEntry::Pin(key) => trust.and_pin(*key),
+        TrustEntry::Anchors(file) => trust.and_anchor_file(file),
+    })
+}
+
+impl WeidaComponent {
+    pub(super) fn build(
+        spec: &Spec,
+        cx: &ComponentContext,
+    ) -> Result<(Self, Task), ComponentError> {
+        let phases = cx.shared::<DrainPhases>();
+        let node = Node {
+            runtime: Runtime::new(RuntimeConfig {
+                // Sources wait for receipts, and on an ordered route so does the next message.
+                prompt_receipts: true,
+                private_capability: Some(super::CAPABILITY),
+                ..RuntimeConfig::default()
+            })?,
+            identity: match cx.shared::<OnceLock<Identity>>().get() {
+                Some(identity) => identity.clone(),
+                None => identity::load(&spec.settings.identity)?,
+            },
+            trust: TrustSource::external(trust(&spec.settings.identity)),
+            stop_sources: phases.sources_token(),
+            stop_sinks: CancellationToken::new(),
+            phases,
+        };
+        let shared = Arc::new(Shared {
+            node,
+            active: Mutex::default(),
+            queued: Mutex::default(),
+            has_queued: Notify::new(),
+            metrics: RuntimeMetrics::new(&cx.metrics),
+        });
+        // No peer can see this, because nothing is served before the task opens.
+        let mut update = Update::prepare(&shared, spec, &spec.routes().cloned().collect(), cx)?;
+        update.switch();
+        shared.queue(update.tasks);
+
+        *lock(&cx.shared::<Inspector>().0) = Arc::downgrade(&shared);
+        let (component, peers) = (Self(Arc::clone(&shared)), cx.shared::<Peers>());
+        let task = Task::after(async move {
+            shared.open_listeners().await?;
+            let weak = Arc::downgrade(&shared);
+            peers.set(move || {
+                let shared = weak.upgrade();
+                shared.map_or_else(Vec::new, |shared| peer_connections(&shared.node.runtime))
+            });
+            Ok(Task::new(|shutdown| shared.run(shutdown)))
+        });
+        Ok((component, task))
+    }
+}
+
+impl Shared {
+    fn listeners(&self) -> Vec<Listener> {
+        lock(&self.active).listeners.clone()
+    }
+
+    async fn open_listeners(&self) -> Result<(), ComponentError> {
+        for listener in self.listeners() {
+            listener.open().await?;
+        }
+        Ok(())
+    }
+
+    fn queue(&self, tasks: Vec<BoxFuture<'static, ()>>) {
+        lock(&self.queued).extend(tasks);
+        self.has_queued.notify_one();
+    }
+
+    async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), ComponentError> {
+        let mut tasks = JoinSet::new();
+        loop {
+            for task in std::mem::take(&mut *lock(&self.queued)) {
+                tasks.spawn(task);
+            }
+            if shutdown.is_cancelled() {
+                break;
+            }
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                () = self.has_queued.notified() => {}
+                Some(ended) = tasks.join_next() => {
+                    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+                        resume_unwind(panic);
+                    }
+                }
+            }
+        }
+        let node = &self.node;
+        node.stop_sources.cancel();
+        node.stop_sinks.cancel();
+        let deadline = node.phases.deadline();
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + REMOVAL_TIMEOUT);
+        let finished = async { while tasks.join_next().await.is_some() {} };
+        let _: Result<(), _> = timeout_at(deadline, finished).await;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let _: weida::Drained = node.runtime.clone().drain(left).await;
+        Ok(())
+    }
+}
+
+impl Component<WeidaAdapter> for WeidaComponent {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, WeidaAdapter>) -> Reload {
+        // A path is bound on every listener, under that listener's size limit.
+        let listeners = |spec: &Spec, route_limit: Option<usize>| {
+            let listeners = spec.instances.iter().map(|listener| {
+                let limit = route_limit.map(|limit| limit.min(max_message_bytes(listener)));
+                (Arc::clone(&listener.name), limit)
+            });
+            listeners.collect::<Vec<_>>()
+        };
+        let sources = plan
+            .next
+            .sources
+            .iter()
+            .filter(|source| source.config.path().is_some());
+        let sources = sources.map(|source| (&source.spec.route, true));
+        let sinks = plan
+            .next
+            .sinks
+            .iter()
+            .filter(|sink| sink.config.path().is_some());
+        for (route, is_source) in sources.chain(sinks.map(|sink| (&sink.spec.route, false))) {
+            let limit = is_source.then_some(route.max_message_bytes);
+            if listeners(plan.current, limit) != listeners(plan.next, limit) {
+                plan.renewed.insert(route.id.clone());
+            }
+        }
+        Reload::InPlace
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, WeidaAdapter>,
+        cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        check_fixed_keys(plan.current, plan.next)?;
+        Ok(Some(Box::new(Update::prepare(
+            &self.0,
+            plan.next,
+            plan.renewed,
+            &cx,
+        )?)))
+    }
+
+    fn removed(&self, _routes_moved: bool) {
+        self.0.node.stop_sources.cancel();
+        let listeners = std::mem::take(&mut lock(&self.0.active).listeners);
+        self.0.queue(
+            listeners
+                .iter()
+                .filter_map(|listener| listener.retire(&[]))
+                .collect(),
+        );
+    }
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        self.0
+            .listeners()
+            .iter()
+            .map(Listener::local_address)
+            .collect()
+    }
+
+    fn refresh_metrics(&self) {
+        self.0.metrics.refresh(&self.0.node.runtime);
+        self.0
+            .listeners()
+            .iter()
+            .for_each(Listener::refresh_metrics);
+    }
+}
+
+/// Gives tests access to the running listeners. It is among the process's shared values.
+#[derive(Debug, Default)]
+pub struct Inspector(Mutex<Weak<Shared>>);
+
+impl Inspector {
+    /// Returns the paths and the socket of each open listener.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<(weida::Listener, Arc<weida::Binding>)> {
+        let shared = lock(&self.0).upgrade();
+        let listeners = shared.map_or_else(Vec::new, |shared| shared.listeners());
+        listeners.iter().filter_map(Listener::inspect).collect()
+    }
+}
+
+/// Rejects changes to how a running listener authenticates its peers.
+fn check_fixed_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
+    let trusts_all = |spec: &Spec| spec.settings.identity.trust.is_empty();
+    for new in &next.instances {
+        let Some(old) = current.instances.iter().find(|old| old.name == new.name) else {
+            continue;
+        };
+        let key = if old.options.require_client_identity != new.options.require_client_identity {
+            format!("listener.{}.require_client_identity", new.name)
+        } else if old.options.acl_query_path != new.options.acl_query_path {
+            format!("listener.{}.acl_query_path", new.name)
+        } else if trusts_all(current) != trusts_all(next) {
+            let reason = "a running weida listener cannot start or stop accepting every key";
+            return Err(ComponentError::needs_restart("identity.trust", reason));
+        } else {
+            continue;
+        };
+        return Err(ComponentError::needs_restart(
+            key,
+            "it is fixed while the listener runs",
+        ));
+    }
+    Ok(())
+}
+
+/// The next configuration of the component. Until it is applied, peers cannot observe any of it:
+/// it registers no path, and its new sockets answer nothing.
+struct Update {
+    shared: Arc<Shared>,
+    listeners: Vec<Listener>,
+    acl: Vec<AclRule>,
+    trust: Trust,
+    routes: RouteChanges,
+    tasks: Vec<BoxFuture<'static, ()>>,
+}
+
+impl Update {
+    fn prepare(
+        shared: &Arc<Shared>,
+        spec: &Spec,
+        renewed: &HashSet<RouteId>,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let running = shared.listeners();
+        let trusts_all = spec.settings.identity.trust.is_empty();
+        let listeners = spec.instances.iter().map(|instance| {
+            let old = running.iter().find(|old| *old.name() == *instance.name);
+            Listener::prepare(instance, old, &shared.node, trusts_all, cx)
+        });
+        let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
+        for end in bound_ends(spec) {
+            listeners
+                .iter()
+                .try_for_each(|listener| listener.check_path(&end))?;
+        }
+        Ok(Self {
+            shared: Arc::clone(shared),
+            listeners,
+            acl: spec.acl.clone(),
+            trust: trust(&spec.settings.identity),
+            routes: RouteChanges::prepare(spec, renewed, cx)?,
+            tasks: Vec::new(),
+        })
+    }
+
+    /// Applies the ACLs first and then binds the paths, because binding a publisher decides about
+    /// the subscriptions that wait at its path. The new tasks do not run yet.
+    fn switch(&mut self) {
+        let (node, tasks) = (&self.shared.node, &mut self.tasks);
+        node.trust.update(self.trust.clone());
+        for listener in &self.listeners {
+            listener.configure(&self.acl, self.routes.published());
+            tasks.extend(listener.serve_acl_queries(node));
+        }
+        let mut active = lock(&self.shared.active);
+        let changes = std::mem::take(&mut self.routes);
+        active.routes.apply(changes, &self.listeners, node, tasks);
+        let previous = std::mem::replace(&mut active.listeners, self.listeners.clone());
+        tasks.extend(
+            previous
+                .iter()
+                .filter_map(|old| old.retire(&self.listeners)),
+        );
+    }
+}
+
+impl PreparedReload for Update {
+    fn before_routes(&mut self) -> BoxFuture<'_, ()> {
+        self.switch();
+        Box::pin(ready(()))
+    }
+
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
+        let Self {
+            shared,
+            listeners,
+            tasks,
+            ..
+        } = *self;
+        shared.queue(tasks);
+        Box::pin(async move {
+            for listener in listeners {
+                if let Err(error) = listener.open().await {
+                    error!(code = "WEI008", name = listener.name(), err = %error, "failed to apply a reload");
+                }
+            }
+        })
+    }
+}

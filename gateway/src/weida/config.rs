@@ -1,0 +1,277 @@
+//! The keys of weida listeners and route ends, and their checks.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::adapter::{EndContext, GraphNode};
+use weida_bridge::config::{Diagnostics, OneOrMany, Section};
+use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
+
+use super::adapter::WeidaAdapter;
+
+/// The keys of a weida listener.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub(super) struct ListenerOptions {
+    /// Requires peers to prove a key. Otherwise all peers are `anonymous`, even those with a key.
+    #[default(true)]
+    pub(super) require_client_identity: bool,
+    /// A path at which a peer can ask whether it may subscribe, since subscriptions are never
+    /// answered. The request `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or `false`.
+    pub(super) acl_query_path: Option<String>,
+}
+
+/// The keys of a weida source.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+pub(super) struct SourceConfig {
+    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher.
+    pub(super) weida: String,
+    /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
+    /// the rest. The default is `"#"`.
+    pub(super) topic: Option<OneOrMany<String>>,
+    /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
+    pub(super) pattern: Option<SourcePattern>,
+}
+
+/// How the gateway receives from weida peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum SourcePattern {
+    /// It subscribes at the publisher's URL.
+    Subscribe,
+    /// Peers push to its path.
+    Pull,
+    /// Peers send requests to its path, and get the destination's replies.
+    Reply,
+}
+
+/// The keys of a weida destination.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub(super) struct SinkConfig {
+    /// A path to publish at on every weida listener, such as `"/events"`, or the URL of a peer:
+    /// `"weida://sha256:HEX@HOST:PORT/path"`.
+    pub(super) weida: String,
+    /// The template for the topic. The default keeps the source's topic.
+    pub(super) topic: Option<String>,
+    /// How the gateway sends. The default is `publish` for a path and `push` for a URL.
+    pub(super) pattern: Option<SinkPattern>,
+}
+
+/// How the gateway sends to weida peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum SinkPattern {
+    /// It publishes to the subscribers of its path.
+    Publish,
+    /// It pushes to the puller at the URL.
+    Push,
+    /// It sends requests to the replier at the URL, and returns the replies to the source.
+    Request,
+}
+
+fn is_url(address: &str) -> bool {
+    !address.starts_with('/') && address.contains("://")
+}
+
+impl SourceConfig {
+    pub(super) fn pattern(&self) -> SourcePattern {
+        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
+            true => SourcePattern::Subscribe,
+            false => SourcePattern::Pull,
+        })
+    }
+
+    /// Returns the path that the source binds, if it binds one.
+    pub(super) fn path(&self) -> Option<&str> {
+        (self.pattern() != SourcePattern::Subscribe).then_some(&self.weida)
+    }
+
+    /// Returns the valid filters, or `#` if there are none.
+    pub(super) fn filters(&self) -> Vec<Filter> {
+        let written = self.topic.iter().flat_map(|topics| topics.iter());
+        let mut filters: Vec<_> = written
+            .filter_map(|text| Filter::new(text.clone()).ok())
+            .collect();
+        if filters.is_empty() {
+            filters.extend(Filter::new("#"));
+        }
+        filters
+    }
+
+    pub(super) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
+        let Some(topics) = &self.topic else { return };
+        if self.path().is_some() {
+            let message = "`topic` has no effect: peers choose what they send to a path";
+            let help = "remove `topic`, and give each kind of message its own path";
+            return out.error("E031", section.key("topic"), message, help);
+        }
+        if topics.is_empty() {
+            let help = "remove `topic` to subscribe to everything";
+            out.error("E035", section.value("topic"), "`topic` is empty", help);
+        }
+        for (index, text) in topics.iter().enumerate() {
+            let translated = translate_wildcards(text).map(|filter| format!("write {filter:?}"));
+            let location = section.item("topic", index);
+            match (Filter::new(text.clone()), translated) {
+                (Err(error), help) => {
+                    let syntax = "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
+                    let message = format!("{text:?} is not a weida filter: {error}");
+                    out.error("E035", location, message, help.as_deref().unwrap_or(syntax));
+                }
+                (Ok(_), Some(help)) => {
+                    let message = format!(
+                        "{text:?} looks like another protocol's filter; weida's wildcards are `*` and `#`"
+                    );
+                    out.warning("W022", location, message, help);
+                }
+                (Ok(_), None) => {}
+            }
+        }
+    }
+}
+
+/// Returns the weida spelling of an MQTT or NATS filter with wildcards.
+fn translate_wildcards(text: &str) -> Option<String> {
+    let is_mqtt = text.split('/').any(|level| matches!(level, "+" | "#"));
+    let levels = text
+        .split(if is_mqtt { '/' } else { '.' })
+        .map(|level| match level {
+            "+" => "*",
+            ">" => "#",
+            other => other,
+        });
+    let translated = levels.collect::<Vec<_>>().join(".");
+    (translated != text && Filter::new(translated.clone()).is_ok()).then_some(translated)
+}
+
+impl SinkConfig {
+    pub(super) fn pattern(&self) -> SinkPattern {
+        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
+            true => SinkPattern::Push,
+            false => SinkPattern::Publish,
+        })
+    }
+
+    /// Returns the path that the sink binds, if it binds one.
+    pub(super) fn path(&self) -> Option<&str> {
+        (self.pattern() == SinkPattern::Publish).then_some(&self.weida)
+    }
+}
+
+/// Checks the `weida` key of an end that binds a path or else connects, and normalizes a URL.
+/// Returns the end's place in the route graph.
+pub(super) fn check_address(
+    address: &mut String,
+    binds: bool,
+    cx: &EndContext<'_, WeidaAdapter>,
+    out: &mut Diagnostics,
+) -> GraphNode {
+    let pattern = cx.section.text("pattern").unwrap_or_default();
+    let checked = if address.contains(['{', '}']) {
+        let help = "write a fixed path, and put the template in the destination's `topic`";
+        Err((
+            "E036",
+            "a weida path cannot be a template".to_owned(),
+            help.to_owned(),
+        ))
+    } else if binds && is_url(address) {
+        let message = format!("pattern \"{pattern}\" serves a path of this gateway, not a URL");
+        let help = "write a path such as `weida = \"/events\"`, or remove `pattern`";
+        Err(("E032", message, help.to_owned()))
+    } else if !binds && address.starts_with('/') {
+        let message = format!("pattern \"{pattern}\" connects to a peer and needs its URL");
+        let help = format!(
+            "write `weida = \"weida://sha256:HEX@HOST:PORT{address}\"`, or remove `pattern`"
+        );
+        Err(("E032", message, help))
+    } else if binds {
+        check_path(address, cx)
+    } else {
+        check_url(address, cx)
+    };
+    checked.unwrap_or_else(|(code, message, help)| {
+        out.error(code, cx.section.value("weida"), message, help);
+        GraphNode::Unknown
+    })
+}
+
+/// A node, or the code, message and help of an error.
+type Checked = Result<GraphNode, (&'static str, String, String)>;
+
+fn local_node(path: &str) -> GraphNode {
+    GraphNode::Local(format!("weida {path}"))
+}
+
+fn check_path(path: &str, cx: &EndContext<'_, WeidaAdapter>) -> Checked {
+    if let Err(error) = validate_endpoint_path(path) {
+        let help = "write a path that starts with `/`, such as `weida = \"/events\"`";
+        return Err((
+            "E032",
+            format!("{path:?} is not a weida path: {error}"),
+            help.to_owned(),
+        ));
+    }
+    if cx.instances.is_empty() {
+        let help = "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and `bind = \"127.0.0.1:7443\"`";
+        return Err((
+            "E033",
+            format!("no weida listener serves {path}"),
+            help.to_owned(),
+        ));
+    }
+    Ok(local_node(path))
+}
+
+fn check_url(url: &mut String, cx: &EndContext<'_, WeidaAdapter>) -> Checked {
+    let help = || "write `weida = \"weida://sha256:HEX@HOST:PORT/path\"`".to_owned();
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme);
+    if let Some(scheme) = scheme.filter(|scheme| *scheme != weida_core::SCHEME) {
+        let is_local = matches!(scheme.trim_start_matches("weida+"), "unix" | "inproc");
+        let code = if is_local { "E004" } else { "E032" };
+        return Err((
+            code,
+            format!("the gateway cannot connect to a `{scheme}` URL here"),
+            help(),
+        ));
+    }
+    let address = EndpointAddr::parse(url).map_err(|error| match error.to_string() {
+        message if message.contains(&*url) => ("E032", message, help()),
+        message => (
+            "E032",
+            format!("{url:?} is not a weida URL: {message}"),
+            help(),
+        ),
+    })?;
+    if address.peer.is_none() && cx.scope.settings.identity.trust.is_empty() {
+        let message =
+            format!("{url:?} can never be reached: it names no key, and `identity.trust` is empty");
+        let named = url.replacen("://", "://sha256:HEX@", 1);
+        let help = format!(
+            "put the peer's fingerprint in the URL, as in `{named}`, or add it to `identity.trust`"
+        );
+        return Err(("E081", message, help));
+    }
+    *url = address.to_string();
+    let port = address.port.unwrap_or(DEFAULT_PORT);
+    let own = cx.scope.own_listener("weida", &address.host, port);
+    Ok(own.map_or(GraphNode::Unknown, |_| local_node(&address.path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_of_other_protocols_are_translated() {
+        for (text, expected) in [
+            ("plant/+/temp", Some("plant.*.temp")),
+            ("plant/#", Some("plant.#")),
+            ("plant.>", Some("plant.#")),
+            ("plant.*.#", None),
+            ("a/b", None),
+            ("#", None),
+        ] {
+            assert_eq!(translate_wildcards(text).as_deref(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Stays connected to a weida address, and reports the state of the connection.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use weida::{PeerEvent, PeerEvents, Pusher, Requester, Subscriber};
+use weida_bridge::{Backoff, ConnectionState};
+
+/// The status of a route until its first connection.
+pub(super) const NOT_CONNECTED: &str = "the weida peer was not reached yet";
+
+/// How often a peer that is draining, but stays connected, is tried again.
+const DRAINING_RETRY: Duration = Duration::from_secs(30);
+
+/// How long a connection must last to reset the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// What dialling endpoints have in common.
+pub(super) trait Dials: Send + Sync + 'static {
+    fn connect(&self, url: &str) -> impl Future<Output = Result<(), weida::Error>> + Send;
+    fn disconnect(&self, url: &str) -> bool;
+    fn peer_count(&self) -> usize;
+    fn events(&self) -> PeerEvents;
+}
+
+macro_rules! dials {
+    ($($endpoint:ty),+) => {$(
+        impl Dials for Arc<$endpoint> {
+            async fn connect(&self, url: &str) -> Result<(), weida::Error> {
+                self.as_ref().connect(url).await
+            }
+
+            fn disconnect(&self, url: &str) -> bool {
+                self.as_ref().disconnect(url)
+            }
+
+            fn peer_count(&self) -> usize {
+                self.as_ref().peer_count()
+            }
+
+            fn events(&self) -> PeerEvents {
+                self.as_ref().events()
+            }
+        }
+    )+};
+}
+
+dials!(Pusher, Requester, Subscriber);
+
+/// The state of the connection to one dialled address. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct Link(watch::Sender<ConnectionState>);
+
+impl Link {
+    pub(super) fn new() -> Self {
+        let state = ConnectionState::Reconnecting(NOT_CONNECTED.into());
+        Self(watch::Sender::new(state))
+    }
+
+    /// Returns a receiver whose first change is the current state.
+    pub(super) fn subscribe(&self) -> watch::Receiver<ConnectionState> {
+        let mut states = self.0.subscribe();
+        states.mark_changed();
+        states
+    }
+
+    /// Marks the peer as unavailable until it reconnects, or for [`DRAINING_RETRY`]. The transport
+    /// of a draining peer still acknowledges short transfers that its application never reads.
+    pub(super) fn set_draining(&self, url: &str) {
+        if self.is_connected() {
+            self.set_down(url, "is shutting down");
+        }
+    }
+
+    /// Opens a stream, or fails when the link goes down. The runtime would wait for the next
+    /// connection instead, where the stream would overtake the resends of earlier messages.
+    pub(super) async fn while_connected<T>(
+        &self,
+        open: impl Future<Output = Result<T, weida::Error>>,
+    ) -> Result<T, weida::Error> {
+        let down = async {
+            let mut states = self.0.subscribe();
+            let is_down = |state: &_| !matches!(state, ConnectionState::Connected);
+            drop(states.wait_for(is_down).await);
+        };
+        tokio::select! {
+            biased;
+            opened = open => opened,
+            () = down => Err(weida::Error::NotConnected),
+        }
+    }
+
+    fn is_connected(&self) -> bool {
+        matches!(*self.0.borrow(), ConnectionState::Connected)
+    }
+
+    fn set_connected(&self) {
+        if !self.is_connected() {
+            self.0.send_replace(ConnectionState::Connected);
+        }
+    }
+
+    fn set_down(&self, url: &str, why: impl fmt::Display) {
+        let reason = format!("the weida peer {url} {why}");
+        self.0
+            .send_replace(ConnectionState::Reconnecting(reason.into()));
+    }
+}
+
+/// Dials `url` until `stop`, following what the runtime reports.
+///
+/// The runtime redials a connection that it once had. This repeats the first attempt, and
+/// starts over when the runtime gives up, so that no fault of a peer needs an operator here.
+pub(super) async fn keep_dialled(
+    endpoint: impl Dials,
+    url: Arc<str>,
+    link: Link,
+    on_connect: impl Fn() + Send + Sync,
+    stop: CancellationToken,
+) {
+    let dial = async {
+        let mut backoff = Backoff::default();
+        let mut told: Option<String> = None;
+        loop {
+            let mut events = endpoint.events();
+            match endpoint.connect(&url).await {
+                Ok(()) => {
+                    // `follow` logs the event.
+                    told = None;
+                    let since = Instant::now();
+                    link.set_connected();
+                    follow(&endpoint, &url, &mut events, &link, &on_connect).await;
+                    if since.elapsed() >= STABLE_AFTER {
+                        backoff.reset();
+                    }
+                    endpoint.disconnect(&url);
+                }
+                Err(error) => {
+                    // Once per change, not once per try.
+                    let text = error.to_string();
+                    if told.as_ref() != Some(&text) {
+                        warn!(code = "DST002", %url, err = %text, "failed to connect to destination, retrying");
+                        link.set_down(&url, format_args!("is unreachable: {text}"));
+                        told = Some(text);
+                    }
+                }
+            }
+            let wait = backoff.next(&mut rand::rng());
+            tokio::time::sleep(wait).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = dial => {}
+    }
+}
+
+/// Follows one address until the runtime gives it up.
+async fn follow(
+    endpoint: &impl Dials,
+    url: &str,
+    events: &mut PeerEvents,
+    link: &Link,
+    on_connect: &(impl Fn() + Sync),
+) {
+    loop {
+        let event = match tokio::time::timeout(DRAINING_RETRY, events.recv()).await {
+            Ok(Some(event)) => event,
+            Ok(None) => return link.set_down(url, "is disconnected"),
+            // A peer that is draining (`Link::set_draining`) and still connected gets another try.
+            Err(_quiet) => PeerEvent::Missed(0),
+        };
+        match event {
+            PeerEvent::Connected { .. } => {
+                info!(code = "DST001", url, "destination connected");
+                on_connect();
+                link.set_connected();
+            }
+            PeerEvent::Lost { cause, .. } => {
+                warn!(code = "DST003", url, %cause, "destination connection lost, reconnecting");
+                link.set_down(url, format_args!("is disconnected: {cause}"));
+            }
+            PeerEvent::Retrying { attempt, delay, .. } => {
+                debug!(url, attempt, ?delay, "reconnect scheduled");
+            }
+            PeerEvent::GaveUp { why, .. } => {
+                warn!(code = "DST004", url, reason = %why, "reconnect attempts exhausted, starting over");
+                return link.set_down(url, format_args!("is unreachable: {why}"));
+            }
+            // A missed event may have been the last transition, so the count decides.
+            PeerEvent::Missed(_) if endpoint.peer_count() > 0 => link.set_connected(),
+            PeerEvent::Missed(_) if link.is_connected() => link.set_down(url, "is disconnected"),
+            PeerEvent::Missed(_) => {}
+        }
+    }
+}

@@ -1,0 +1,441 @@
+//! Encodes a message's metadata for the weida wire, and decodes it.
+//!
+//! The metadata travels in the frame header: topic, content type and trace context in the
+//! protocol's own fields, and the rest under extension keys, which plain peers skip. Metadata that
+//! does not fit is *wrapped*: it precedes the payload, and only gateways receive the message.
+//! `docs/decisions/0046-between-gateways.md` specifies both formats.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use tokio::time::Instant;
+use weida::{
+    ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
+};
+use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_META_BYTES};
+use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::{
+    DropCause, Envelope, GatewayId, HeaderType, Meta, Reply, ReservedNames, SessionRef, Topic,
+    Trace, Via, WEIDA,
+};
+use weida_core::topic::MAX_TOPIC_BYTES;
+use weida_core::trace::MAX_TRACESTATE_BYTES;
+
+use super::errors::Failure;
+use crate::config::RouteConfig;
+
+/// The HELLO capability by which gateways recognize each other.
+pub const CAPABILITY: u64 = 0x7767_0001;
+
+const HOPS: u64 = 64;
+const VIA: u64 = 65;
+const HEADERS: u64 = 66;
+const LABEL: u64 = 67;
+const LIFETIME: u64 = 68;
+const HEADER_TYPES: u64 = 69;
+const ORDERING_KEY: u64 = 70;
+const SEQUENCE: u64 = 71;
+const WRAPPED: u64 = 72;
+
+const WRAPPED_VERSION: u64 = 1;
+const MAX_LABEL_BYTES: usize = 128;
+/// An extension list has at most 64 items.
+const MAX_FRAME_HEADERS: usize = 32;
+/// What a frame header of 16 KiB has left if all its other fields are full.
+const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
+/// MQTT's longest topic, with every byte escaped.
+const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
+const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_META_BYTES + (64 << 10);
+
+/// The position of a transfer among those of one push sink and ordering key.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Sequence {
+    /// Identifies the sink and the key.
+    pub(super) id: u64,
+    /// Counts from 0, and starts again when the key has no unconfirmed transfer.
+    pub(super) number: u64,
+}
+
+/// A frame header, and the wrapped metadata that precedes the payload, if any.
+#[derive(Debug)]
+pub(super) struct Encoded {
+    pub(super) meta: TransferMeta,
+    pub(super) prefix: Option<Bytes>,
+}
+
+impl Encoded {
+    /// Adds what a gateway needs to keep this message in order.
+    pub(super) fn order(&mut self, key: u64, sequence: Option<Sequence>) {
+        insert(&mut self.meta.extensions, ORDERING_KEY, key);
+        if let Some(Sequence { id, number }) = sequence {
+            let items = vec![ExtensionItem::Uint(id), ExtensionItem::Uint(number)];
+            insert(&mut self.meta.extensions, SEQUENCE, items);
+        }
+    }
+
+    /// Sets the fields that are wrapped if one of them does not fit the frame header.
+    fn set_fields(&mut self, topic: Option<String>, content_type: Option<&str>, headers: &Meta) {
+        let name = topic.as_deref().unwrap_or_default();
+        if name.len() <= MAX_TOPIC_BYTES
+            && content_type.is_none_or(|text| text.len() <= MAX_CONTENT_TYPE_BYTES)
+            && headers.len() <= MAX_FRAME_HEADERS
+            && headers.bytes() <= MAX_FRAME_HEADER_BYTES
+        {
+            self.meta.topic = topic;
+            self.meta.content_type = content_type.map(str::to_owned);
+            insert_headers(&mut self.meta.extensions, headers);
+            return;
+        }
+        self.prefix = Some(wrap(name, content_type, headers));
+        self.meta.topic = topic.as_deref().map(shorten);
+        self.meta.needs_capability = true;
+        insert(&mut self.meta.extensions, WRAPPED, WRAPPED_VERSION);
+    }
+}
+
+/// Encodes the messages of one route.
+#[derive(Debug)]
+pub(super) struct Encoder<'a> {
+    config: &'a RouteConfig,
+    /// The previous message's loop marks and session, with their encoding.
+    origin: (Via, Option<Arc<SessionRef>>, ExtensionsBuf),
+}
+
+impl<'a> Encoder<'a> {
+    pub(super) fn new(config: &'a RouteConfig) -> Self {
+        Self {
+            config,
+            origin: Default::default(),
+        }
+    }
+
+    /// Encodes everything but the payload.
+    ///
+    /// # Errors
+    /// Rejects a message that has no valid topic at the destination.
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<Encoded, Failure> {
+        let topic = self.topic(envelope)?;
+        let trace = envelope.trace.as_deref();
+        let meta = TransferMeta {
+            trace: trace.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok()),
+            // W3C Trace Context 3.3.1.5 lets a relay drop state beyond this size.
+            tracestate: trace
+                .and_then(|trace| trace.state.clone())
+                .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
+            extensions: self.origin(envelope),
+            ..TransferMeta::default()
+        };
+        let mut encoded = Encoded { meta, prefix: None };
+        let mut headers = Cow::Borrowed(&envelope.meta);
+        if let Some(given_up) = &envelope.given_up {
+            for (name, value) in given_up.headers("gateway.") {
+                // At the size limit, the message's own headers take precedence.
+                let _: Result<(), _> = headers.to_mut().push(name, value);
+            }
+        }
+        encoded.set_fields(Some(topic), envelope.content_type.as_deref(), &headers);
+        if let Some(at) = envelope.expires_at {
+            let left = at.saturating_duration_since(Instant::now());
+            // Rounded up, so that a live message does not arrive expired.
+            let millis = u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+            insert(&mut encoded.meta.extensions, LIFETIME, millis);
+        }
+        Ok(encoded)
+    }
+
+    fn topic(&self, envelope: &Envelope) -> Result<String, Failure> {
+        let route = &self.config.route;
+        let topic = route
+            .destination_name(envelope, &ReservedNames::NONE)
+            .map_err(|rejected| Failure::dropped(rejected.cause, rejected.reason))?;
+        let limit = self
+            .config
+            .sink
+            .max_topic_bytes
+            .unwrap_or(MAX_WRAPPED_TOPIC_BYTES);
+        if topic.len() > limit {
+            let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
+            return Err(Failure::dropped(DropCause::NameTooLong, reason));
+        }
+        Ok(topic)
+    }
+
+    fn origin(&mut self, envelope: &Envelope) -> ExtensionsBuf {
+        let (via, session, extensions) = &mut self.origin;
+        if *via != envelope.via || listener(session) != listener(&envelope.session) {
+            *extensions = encode_origin(&envelope.via, listener(&envelope.session));
+            via.clone_from(&envelope.via);
+            session.clone_from(&envelope.session);
+        }
+        extensions.clone()
+    }
+}
+
+/// Encodes a reply's metadata.
+pub(super) fn encode_reply(reply: &Reply) -> Encoded {
+    let mut encoded = Encoded {
+        meta: TransferMeta::default(),
+        prefix: None,
+    };
+    encoded.set_fields(None, reply.content_type.as_deref(), &reply.meta);
+    encoded
+}
+
+/// Rejects a wrapped message whose destination is not a gateway.
+pub(super) fn needs_gateway(envelope: &Envelope) -> Failure {
+    let headers = &envelope.meta;
+    let (cause, what) = if headers.len() > MAX_FRAME_HEADERS {
+        let what = format!("{} headers (limit {MAX_FRAME_HEADERS})", headers.len());
+        (DropCause::MetaTooLarge, what)
+    } else if headers.bytes() > MAX_FRAME_HEADER_BYTES {
+        let bytes = headers.bytes();
+        let what = format!("{bytes} bytes of headers (limit {MAX_FRAME_HEADER_BYTES})");
+        (DropCause::MetaTooLarge, what)
+    } else {
+        let what = format!("a topic or content type of more than {MAX_TOPIC_BYTES} bytes");
+        (DropCause::NameTooLong, what)
+    };
+    let reason = format!("the message has {what}, which only a current gateway can receive");
+    Failure::dropped(cause, reason)
+}
+
+fn listener(session: &Option<Arc<SessionRef>>) -> Option<(&str, &str)> {
+    let session = session.as_deref()?;
+    Some((session.adapter, &session.listener))
+}
+
+fn encode_origin(via: &Via, listener: Option<(&str, &str)>) -> ExtensionsBuf {
+    let mut extensions = ExtensionsBuf::new();
+    if !via.is_empty() {
+        insert(&mut extensions, HOPS, via.len() as u64);
+        let ids = via.as_slice().iter().map(|id| ExtensionItem::Bytes(&id.0));
+        insert(&mut extensions, VIA, ids.collect::<Vec<_>>());
+    }
+    if let Some((protocol, name)) = listener {
+        let mut label = format!("{protocol}/{name}");
+        while label.len() > MAX_LABEL_BYTES {
+            label.pop();
+        }
+        insert(&mut extensions, LABEL, label.as_str());
+    }
+    extensions
+}
+
+fn insert_headers(extensions: &mut ExtensionsBuf, headers: &Meta) {
+    if headers.is_empty() {
+        return;
+    }
+    let texts = |(name, value)| [ExtensionItem::Text(name), ExtensionItem::Text(value)];
+    let items: Vec<_> = headers.iter().flat_map(texts).collect();
+    insert(extensions, HEADERS, items);
+    let codes = || headers.iter_typed().map(|(_, _, kind)| kind.code());
+    if codes().any(|code| code != HeaderType::TEXT.code()) {
+        insert(extensions, HEADER_TYPES, &*codes().collect::<Vec<_>>());
+    }
+}
+
+fn insert<'a>(extensions: &mut ExtensionsBuf, key: u64, value: impl Into<ExtensionValue<'a>>) {
+    let inserted = extensions.insert(key, &value.into());
+    inserted.expect("each key is set once, and lists are within their limit");
+}
+
+/// Returns a topic that fits the frame header, against which a publisher matches its subscribers'
+/// filters. Segments that do not fit are replaced, so that wildcards still match them.
+fn shorten(topic: &str) -> String {
+    if topic.len() <= MAX_TOPIC_BYTES {
+        return topic.to_owned();
+    }
+    let mut segments_left = topic.split('.').count();
+    let mut short = String::new();
+    for segment in topic.split('.') {
+        segments_left -= 1;
+        let reserved = (2 * segments_left).min(MAX_TOPIC_BYTES / 2);
+        let fits = short.len() + segment.len() + reserved <= MAX_TOPIC_BYTES;
+        short.push_str(if fits { segment } else { "%" });
+        if segments_left == 0 || short.len() >= MAX_TOPIC_BYTES - 1 {
+            break;
+        }
+        short.push('.');
+    }
+    short
+}
+
+fn wrap(topic: &str, content_type: Option<&str>, headers: &Meta) -> Bytes {
+    fn put_text(out: &mut Vec<u8>, text: &str) {
+        out.put_u32(text.len() as u32);
+        out.put_slice(text.as_bytes());
+    }
+    let mut out = Vec::new();
+    put_text(&mut out, topic);
+    out.put_u8(content_type.is_some().into());
+    put_text(&mut out, content_type.unwrap_or_default());
+    out.put_u32(headers.len() as u32);
+    for (name, value, kind) in headers.iter_typed() {
+        out.put_u8(kind.code());
+        put_text(&mut out, name);
+        put_text(&mut out, value);
+    }
+    out.into()
+}
+
+/// Returns the hash of the sender's ordering key.
+pub(super) fn ordering_key(meta: &IncomingMeta) -> Option<u64> {
+    meta.extension(ORDERING_KEY)?.as_uint()
+}
+
+/// Returns the position of a transfer whose sender resends it until it is reported.
+pub(super) fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
+    match *meta.extension(SEQUENCE)?.as_list()? {
+        [ExtensionItem::Uint(id), ExtensionItem::Uint(number)] => Some(Sequence { id, number }),
+        _ => None,
+    }
+}
+
+/// Returns how many bytes of wrapped metadata may precede the payload.
+pub(super) fn max_prefix_bytes(meta: &IncomingMeta) -> usize {
+    meta.extension(WRAPPED).map_or(0, |_| MAX_PREFIX_BYTES)
+}
+
+/// A received message.
+#[derive(Debug)]
+pub(super) struct Decoded {
+    pub(super) envelope: Envelope,
+    /// The number of headers that were removed because their names are reserved.
+    pub(super) reserved_names: usize,
+}
+
+impl Decoded {
+    /// Decodes the frame header. An extension key with an unexpected shape counts as absent.
+    pub(super) fn new(meta: &IncomingMeta, now: Instant) -> Self {
+        let topic = Topic::new(&WEIDA, meta.topic.as_deref().unwrap_or_default());
+        let mut envelope = Envelope::new(topic, Bytes::new(), now);
+        envelope.peer = meta.peer;
+        envelope.content_type = meta.content_type.as_deref().map(Into::into);
+        envelope.trace = meta.trace.map(|trace| {
+            Box::new(Trace {
+                parent: trace.to_traceparent(),
+                state: meta.tracestate.clone(),
+            })
+        });
+        if let Some(millis) = meta.extension(LIFETIME).and_then(|value| value.as_uint()) {
+            envelope.expires_at = now.checked_add(Duration::from_millis(millis));
+        }
+        // A peer that proved a key was dialled or granted by the operator. An anonymous one is an
+        // ordinary client, whose loop marks are not trusted.
+        if meta.peer.is_some()
+            && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
+        {
+            envelope.via = Via::claimed(ids.into_iter().filter_map(|item| match item {
+                ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
+                ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
+            }));
+        }
+        let mut decoded = Self {
+            envelope,
+            reserved_names: 0,
+        };
+        if let Some(ExtensionValue::List(items)) = meta.extension(HEADERS) {
+            let codes = meta
+                .extension(HEADER_TYPES)
+                .and_then(|value| value.as_bytes());
+            let codes = codes
+                .unwrap_or_default()
+                .iter()
+                .chain(std::iter::repeat(&0));
+            for (pair, code) in items.chunks_exact(2).zip(codes) {
+                if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
+                    // A frame header is far smaller than the limit for headers.
+                    let _: Option<()> = decoded.push_header(name, value, *code);
+                }
+            }
+        }
+        decoded
+    }
+
+    /// Sets the payload from the transfer's bytes, and unwraps the metadata in front of it.
+    ///
+    /// Returns `None` if that metadata is malformed or has an unknown version.
+    #[must_use]
+    pub(super) fn set_payload(&mut self, meta: &IncomingMeta, bytes: Bytes) -> Option<()> {
+        self.envelope.payload = bytes;
+        let Some(version) = meta.extension(WRAPPED) else {
+            return Some(());
+        };
+        version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
+        let bytes = self.envelope.payload.clone();
+        let mut input = Input(&bytes);
+        let topic = input
+            .text()
+            .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
+        self.envelope.topic = Topic::new(&WEIDA, topic);
+        let (has_content_type, content_type) = (input.byte()? != 0, input.text()?);
+        self.envelope.content_type = has_content_type.then(|| content_type.into());
+        for _ in 0..input.number()? {
+            let (code, name, value) = (input.byte()?, input.text()?, input.text()?);
+            self.push_header(name, value, code)?;
+        }
+        self.envelope.payload = bytes.slice_ref(input.0);
+        Some(())
+    }
+
+    fn push_header(&mut self, name: &str, value: &str, code: u8) -> Option<()> {
+        if is_reserved(name, Toward::Foreign) {
+            self.reserved_names += 1;
+            return Some(());
+        }
+        let kind = HeaderType::from_code(code);
+        self.envelope.meta.push_typed(name, value, kind).ok()
+    }
+}
+
+/// The unread part of a wrapped transfer.
+struct Input<'a>(&'a [u8]);
+
+impl<'a> Input<'a> {
+    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(bytes)?;
+        self.0 = rest;
+        Some(taken)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.take(1)?.first().copied()
+    }
+
+    fn number(&mut self) -> Option<usize> {
+        Some(u32::from_be_bytes(self.take(4)?.try_into().ok()?) as usize)
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        let bytes = self.number()?;
+        std::str::from_utf8(self.take(bytes)?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortened_topic_fits_and_matches_wildcard_filters() {
+        let long = "x".repeat(300);
+        assert_eq!(shorten(&format!("plant.{long}.temp")), "plant.%.temp");
+        for topic in [long, "ab.".repeat(200), ".".repeat(600), "ä.".repeat(90)] {
+            assert!(shorten(&topic).len() <= MAX_TOPIC_BYTES, "{topic}");
+        }
+        assert!(shorten(&"ab.".repeat(200)).starts_with("ab.ab.ab."));
+        let fits = "a.".repeat(128);
+        assert_eq!(shorten(&fits), fits);
+    }
+
+    #[test]
+    fn wrapped_metadata_has_the_documented_layout() {
+        let mut headers = Meta::new();
+        let kind = HeaderType::from_code(b'I');
+        headers.push_typed("n", "7", kind).unwrap();
+        let expected = b"\0\0\0\x01t\x01\0\0\0\x03a/b\0\0\0\x01I\0\0\0\x01n\0\0\0\x017";
+        assert_eq!(wrap("t", Some("a/b"), &headers), expected[..]);
+    }
+}

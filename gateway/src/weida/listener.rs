@@ -1,0 +1,361 @@
+//! One weida listener: its UDP socket, its ACL and the endpoints at its paths.
+//!
+//! A path stays bound for as long as a task holds its endpoint. A route that needs the path gets
+//! that endpoint, so peers do not notice a reload.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use arc_swap::ArcSwap;
+use socket2::{Domain, Socket, Type};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+use weida::{Admission, Binding, ClientTrust, Publisher, Replier, ServerTls};
+use weida_bridge::adapter::{ComponentError, InheritedSocket, Instance};
+use weida_bridge::auth::AclRule;
+use weida_bridge::config::{Bind, Size};
+use weida_bridge::metrics::{MetricsScope, RefusedCause, label};
+use weida_bridge::{BoxFuture, ComponentContext};
+
+use super::acl::Acl;
+use super::acl_query::AclQueries;
+use super::adapter::{BoundEnd, WeidaAdapter};
+use super::component::Node;
+use super::config::SourcePattern;
+use super::metrics::BindingMetrics;
+use super::pump::PullEndpoint;
+use crate::topology::RouteView;
+use crate::topology::route::stats::RouteStats;
+
+/// The buffer size that the runtime gives the sockets that it binds itself.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+
+/// A listener under one configuration.
+#[derive(Clone)]
+pub(super) struct Listener {
+    namespace: Arc<Namespace>,
+    port: Arc<Port>,
+    /// The largest payload that it accepts, whatever the route's limit.
+    pub(super) max_message_bytes: usize,
+}
+
+/// The part of a listener that survives a change of its address.
+struct Namespace {
+    name: Arc<str>,
+    paths: weida::Listener,
+    acl: Acl,
+    endpoints: Mutex<HashMap<String, Endpoint>>,
+    /// The paths at which routes publish.
+    published: Arc<ArcSwap<Vec<String>>>,
+    /// `acl_query_path`, until it is served.
+    query_path: Mutex<Option<String>>,
+    metrics: MetricsScope,
+    removed: CancellationToken,
+}
+
+enum Endpoint {
+    /// Its refusals count at the first of the routes that share it.
+    Publisher(Weak<Publisher>, Arc<RouteStats>),
+    Puller(Weak<PullEndpoint>),
+    Replier(Weak<Replier>),
+}
+
+/// The UDP socket of a listener.
+struct Port {
+    configured: SocketAddr,
+    /// The address of the reserved socket, or else the configured one.
+    reserved: SocketAddr,
+    /// What is needed to start serving, until then.
+    unopened: Mutex<Option<(Option<UdpSocket>, ServerTls)>>,
+    binding: OnceLock<(Arc<Binding>, BindingMetrics)>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn max_message_bytes(instance: &Instance<WeidaAdapter>) -> usize {
+    instance
+        .common
+        .max_message_bytes
+        .map_or(usize::MAX, Size::get)
+}
+
+fn bind_error(name: &str, address: SocketAddr, error: impl Into<ComponentError>) -> ComponentError {
+    let message = format!("listener {name:?} cannot bind {address}: {}", error.into());
+    ComponentError::new(message).with_key(format!("listener.{name}.bind"))
+}
+
+/// Binds a socket that answers nothing until the runtime gets it.
+fn reserve(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    // Smaller buffers only cost throughput.
+    drop(socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES));
+    drop(socket.set_send_buffer_size(SOCKET_BUFFER_BYTES));
+    socket.bind(&address.into())?;
+    Ok(socket.into())
+}
+
+impl Port {
+    fn prepare(
+        name: &str,
+        address: SocketAddr,
+        tls: ServerTls,
+        cx: &ComponentContext,
+    ) -> io::Result<Self> {
+        let socket = match cx.sockets.inherited(name) {
+            Some(InheritedSocket::Udp(socket)) => Some(socket),
+            Some(_) => return Err(io::Error::other("the inherited socket is not a UDP socket")),
+            // On a socket that it has bound itself, the runtime resets the connections of a killed
+            // predecessor at once.
+            None if RouteView::of(cx).is_some_and(|routes| routes.is_startup) => None,
+            None => Some(reserve(address)?),
+        };
+        Ok(Self {
+            configured: address,
+            reserved: socket.as_ref().map_or(Ok(address), UdpSocket::local_addr)?,
+            unopened: Mutex::new(Some((socket, tls))),
+            binding: OnceLock::new(),
+        })
+    }
+}
+
+impl Listener {
+    /// Returns the listener for `instance`, which shares what it can with the `old` one.
+    pub(super) fn prepare(
+        instance: &Instance<WeidaAdapter>,
+        old: Option<&Self>,
+        node: &Node,
+        trusts_all: bool,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let name = &instance.name;
+        let bind = instance
+            .common
+            .bind
+            .first()
+            .map_or("", String::as_str)
+            .parse::<Bind>()?;
+        let address = bind
+            .ip()
+            .ok_or_else(|| ComponentError::new("a weida listener needs an IP address"))?;
+        let port = match old.filter(|old| old.port.configured == address) {
+            Some(old) => Arc::clone(&old.port),
+            None => {
+                let tls = ServerTls::new(node.identity.clone());
+                let tls = match (instance.options.require_client_identity, trusts_all) {
+                    (false, _) => tls,
+                    (true, true) => tls.require_client(ClientTrust::AnyKey),
+                    (true, false) => tls.require_client(node.trust.clone()),
+                };
+                let port = Port::prepare(name, address, tls, cx);
+                Arc::new(port.map_err(|error| bind_error(name, address, error))?)
+            }
+        };
+        let new_namespace = || {
+            let metrics = cx.metrics.child().with_label(label::LISTENER, &**name);
+            Arc::new(Namespace {
+                name: Arc::clone(name),
+                paths: node.runtime.listener(),
+                acl: Acl::new(name, &metrics, Arc::clone(&cx.routes)),
+                endpoints: Mutex::default(),
+                published: Arc::default(),
+                query_path: Mutex::new(instance.options.acl_query_path.clone()),
+                metrics,
+                removed: node.stop_sources.child_token(),
+            })
+        };
+        Ok(Self {
+            namespace: old.map_or_else(new_namespace, |old| Arc::clone(&old.namespace)),
+            port,
+            max_message_bytes: max_message_bytes(instance),
+        })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.namespace.name
+    }
+
+    pub(super) fn acl(&self) -> &Acl {
+        &self.namespace.acl
+    }
+
+    pub(super) fn local_address(&self) -> (Arc<str>, Bind) {
+        let binding = self.port.binding.get();
+        let address = binding.map_or(self.port.reserved, |(binding, _)| binding.local_addr());
+        (Arc::clone(&self.namespace.name), Bind::Ip(address))
+    }
+
+    pub(super) fn inspect(&self) -> Option<(weida::Listener, Arc<Binding>)> {
+        let (binding, _) = self.port.binding.get()?;
+        Some((self.namespace.paths.clone(), Arc::clone(binding)))
+    }
+
+    pub(super) fn refresh_metrics(&self) {
+        if let Some((binding, metrics)) = self.port.binding.get() {
+            metrics.refresh(binding);
+        }
+    }
+
+    /// Starts to accept connections, unless it already does.
+    pub(super) async fn open(&self) -> Result<(), ComponentError> {
+        let (namespace, address) = (&self.namespace, self.port.configured);
+        let Some((socket, tls)) = lock(&self.port.unopened).take() else {
+            return Ok(());
+        };
+        let binding = match socket {
+            Some(socket) => namespace.paths.bind_quic_socket(socket, tls).await,
+            None => namespace.paths.bind_quic(address, tls).await,
+        };
+        let binding = Arc::new(binding.map_err(|error| bind_error(self.name(), address, error))?);
+        info!(listener = self.name(), addr = %binding.local_addr(), "listening");
+        let metrics = BindingMetrics::new(&namespace.metrics, &binding);
+        self.port.binding.get_or_init(|| (binding, metrics));
+        Ok(())
+    }
+
+    /// Stops what none of the `next` listeners shares, and returns the task that closes its socket.
+    pub(super) fn retire(&self, next: &[Self]) -> Option<BoxFuture<'static, ()>> {
+        let successor = next.iter().find(|next| next.name() == self.name());
+        match successor {
+            Some(next) if Arc::ptr_eq(&next.port, &self.port) => return None,
+            Some(_) => self.refresh_metrics(),
+            None => self.namespace.removed.cancel(),
+        }
+        let binding = Arc::clone(&self.port.binding.get()?.0);
+        Some(Box::pin(async move { binding.close().await }))
+    }
+
+    /// Applies the ACL rules, also to the existing subscriptions.
+    pub(super) fn configure(&self, rules: &[AclRule], published: &[String]) {
+        let namespace = &self.namespace;
+        namespace.published.store(Arc::new(published.to_vec()));
+        if !namespace.acl.set_rules(rules) {
+            return;
+        }
+        for endpoint in lock(&namespace.endpoints).values() {
+            if let Endpoint::Publisher(publisher, stats) = endpoint
+                && let Some(publisher) = publisher.upgrade()
+            {
+                self.enforce_acl(&publisher, stats);
+            }
+        }
+    }
+
+    /// Decides about the subscriptions that a publisher has, and about all later ones.
+    fn enforce_acl(&self, publisher: &Publisher, stats: &Arc<RouteStats>) {
+        let (acl, stats) = (self.acl().clone(), Arc::clone(stats));
+        publisher.set_admission(move |request| {
+            if acl.may_subscribe(request) {
+                return Admission::Record;
+            }
+            stats.refused(RefusedCause::NotAuthorized);
+            Admission::DeclineCopies
+        });
+    }
+
+    /// Binds `acl_query_path`, and returns the task that serves it. Later calls return `None`.
+    pub(super) fn serve_acl_queries(&self, node: &Node) -> Option<BoxFuture<'static, ()>> {
+        let namespace = &self.namespace;
+        let path = lock(&namespace.query_path).take()?;
+        let queries = AclQueries {
+            replier: self.registered(&path, namespace.paths.replier(&path))?,
+            acl: namespace.acl.clone(),
+            published: Arc::clone(&namespace.published),
+        };
+        Some(Box::pin(
+            node.phases.track(queries.run(namespace.removed.clone())),
+        ))
+    }
+
+    /// Checks that no endpoint of another pattern occupies the path of `end`.
+    pub(super) fn check_path(&self, end: &BoundEnd<'_>) -> Result<(), ComponentError> {
+        let endpoints = lock(&self.namespace.endpoints);
+        let bound = endpoints
+            .get(end.path)
+            .filter(|endpoint| endpoint.is_bound());
+        if bound.is_none_or(|endpoint| endpoint.pattern() == end.pattern) {
+            return Ok(());
+        }
+        let message = format!("{} is still bound with another pattern", end.path);
+        Err(ComponentError::new(message)
+            .with_help("choose another path, or first reload without any route at this one")
+            .with_key(format!("route.{}", end.route)))
+    }
+
+    pub(super) fn publisher(&self, path: &str, stats: &Arc<RouteStats>) -> Option<Arc<Publisher>> {
+        let mut endpoints = self.endpoints();
+        if let Some(Endpoint::Publisher(publisher, _)) = endpoints.get(path)
+            && let Some(publisher) = publisher.upgrade()
+        {
+            return Some(publisher);
+        }
+        let publisher = Arc::new(self.registered(path, self.namespace.paths.publisher(path))?);
+        self.enforce_acl(&publisher, stats);
+        let endpoint = Endpoint::Publisher(Arc::downgrade(&publisher), Arc::clone(stats));
+        endpoints.insert(path.to_owned(), endpoint);
+        Some(publisher)
+    }
+
+    pub(super) fn puller(&self, path: &str) -> Option<Arc<PullEndpoint>> {
+        let mut endpoints = self.endpoints();
+        if let Some(Endpoint::Puller(puller)) = endpoints.get(path)
+            && let Some(puller) = puller.upgrade()
+        {
+            return Some(puller);
+        }
+        let puller = self.registered(path, self.namespace.paths.puller(path))?;
+        let puller = Arc::new(PullEndpoint::new(puller));
+        endpoints.insert(path.to_owned(), Endpoint::Puller(Arc::downgrade(&puller)));
+        Some(puller)
+    }
+
+    pub(super) fn replier(&self, path: &str) -> Option<Arc<Replier>> {
+        let mut endpoints = self.endpoints();
+        if let Some(Endpoint::Replier(replier)) = endpoints.get(path)
+            && let Some(replier) = replier.upgrade()
+        {
+            return Some(replier);
+        }
+        let replier = Arc::new(self.registered(path, self.namespace.paths.replier(path))?);
+        endpoints.insert(path.to_owned(), Endpoint::Replier(Arc::downgrade(&replier)));
+        Some(replier)
+    }
+
+    fn endpoints(&self) -> MutexGuard<'_, HashMap<String, Endpoint>> {
+        let mut endpoints = lock(&self.namespace.endpoints);
+        endpoints.retain(|_, endpoint| endpoint.is_bound());
+        endpoints
+    }
+
+    /// Logs a failure to bind a path, which [`check_path`](Self::check_path) should have ruled out.
+    fn registered<E>(&self, path: &str, endpoint: Result<E, weida::Error>) -> Option<E> {
+        let log = |error: &weida::Error| {
+            error!(code = "WEI008", name = self.name(), path, err = %error, "failed to apply a reload");
+        };
+        endpoint.inspect_err(log).ok()
+    }
+}
+
+impl Endpoint {
+    fn is_bound(&self) -> bool {
+        match self {
+            Self::Publisher(publisher, _) => publisher.strong_count() > 0,
+            Self::Puller(puller) => puller.strong_count() > 0,
+            Self::Replier(replier) => replier.strong_count() > 0,
+        }
+    }
+
+    const fn pattern(&self) -> Option<SourcePattern> {
+        match self {
+            Self::Publisher(..) => None,
+            Self::Puller(_) => Some(SourcePattern::Pull),
+            Self::Replier(_) => Some(SourcePattern::Reply),
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The adapter for weida peers, which runs the weida runtime under the gateway's identity.
+//!
+//! | Route end | Address | The gateway |
+//! | --- | --- | --- |
+//! | to: publish | path | binds one publisher per path and listener, which routes share |
+//! | to: push, request | URL | connects, and stays connected |
+//! | from: subscribe | URL | connects; routes with the same URL share the connection |
+//! | from: pull, reply | path | binds the path on every weida listener |
+//!
+//! One component serves all weida listeners and route ends, and follows every reload in place.
+//! Each listener is a separate namespace with its own ACL.
+
+mod acl;
+mod acl_query;
+mod adapter;
+mod component;
+mod config;
+mod demand;
+mod dial;
+mod errors;
+mod extension;
+mod inbound;
+mod listener;
+mod metrics;
+mod outbound;
+mod pump;
+mod report;
+mod routes;
+mod streamed;
+mod turns;
+
+use weida_bridge::adapter::AnyAdapter;
+
+#[doc(hidden)]
+pub use self::component::Inspector;
+pub use self::extension::CAPABILITY;
+
+/// The version of the weida wire protocol.
+pub const VERSION: u64 = weida::VERSION;
+
+/// Returns the adapter, for the gateway's registry.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![AnyAdapter::new::<adapter::WeidaAdapter>()]
+}

@@ -1,0 +1,144 @@
+//! The sinks of routes whose destination is weida.
+
+mod push;
+mod request;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use weida::{OutgoingTransfer, Publisher};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
+
+pub(super) use self::push::PushSink;
+pub(super) use self::request::RequestSink;
+use super::errors::Failure;
+use super::extension::{Encoded, Encoder, needs_gateway};
+use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
+
+/// The most deliveries that a sink takes from its route at once.
+const BATCH: usize = 64;
+
+/// The publishers of one path, one for each weida listener.
+#[derive(Debug)]
+pub(super) struct Publishers(pub(super) Vec<Arc<Publisher>>);
+
+impl FanOut for Publishers {
+    fn has_subscribers(&self) -> bool {
+        self.0.iter().any(|publisher| publisher.filter_count() > 0)
+    }
+
+    fn topic_drops(&self) -> Vec<TopicDrops> {
+        let topics = self.0.iter().flat_map(|publisher| publisher.drops());
+        let topics = topics.map(|drops| TopicDrops {
+            topic: drops.topic.to_string(),
+            subscriber_budget: drops.subscriber_budget,
+            subscriber_queue: drops.subscriber_queue,
+            no_parked_connection: drops.no_parked_connection,
+            declined: drops.declined,
+        });
+        topics.collect()
+    }
+}
+
+/// Publishes a route's messages at one path of every weida listener.
+pub(super) struct PublishSink {
+    pub(super) route: Arc<RouteHandle>,
+    pub(super) publishers: Arc<Publishers>,
+    pub(super) sink: SinkHandle,
+}
+
+impl PublishSink {
+    /// Runs until the handle is closed or `stop` is cancelled.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        self.sink.set_state(ConnectionState::Connected);
+        let mut encoder = Encoder::new(self.route.config());
+        let path = self.publishers.0.first().map_or("", |first| first.path());
+        let waits = self.route.config().on_unroutable == Unroutable::Retry;
+        let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        let publish_all = async {
+            while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
+                // Keys with an undelivered message, which later messages must not overtake.
+                let mut turned_back: Vec<(u64, Outcome)> = Vec::new();
+                for delivery in batch.drain(..) {
+                    if let Some((_, outcome)) =
+                        turned_back.iter().find(|(key, _)| *key == delivery.key)
+                    {
+                        outcomes.push((delivery.id, outcome.clone()));
+                        continue;
+                    }
+                    match publish(&self.publishers.0, &mut encoder, &delivery) {
+                        Ok(Outcome::Fanned { copies: 0, dropped }) if waits => {
+                            let outcome = match dropped {
+                                0 => Outcome::Fanned { copies: 0, dropped },
+                                _ => Outcome::Unavailable,
+                            };
+                            turned_back.push((delivery.key, outcome.clone()));
+                            outcomes.push((delivery.id, outcome));
+                        }
+                        Ok(outcome) => outcomes.push((delivery.id, outcome)),
+                        Err(failure) => failure.complete(&self.sink, delivery.id, path),
+                    }
+                }
+                self.sink.complete(outcomes.drain(..));
+                if taken == BATCH {
+                    // The subscribers' writers must run, or their queues overflow.
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        stop.run_until_cancelled(publish_all).await;
+    }
+}
+
+fn publish(
+    publishers: &[Arc<Publisher>],
+    encoder: &mut Encoder<'_>,
+    delivery: &Delivery,
+) -> Result<Outcome, Failure> {
+    let envelope = &delivery.envelope;
+    let mut encoded = encoder.encode(envelope)?;
+    encoded.order(delivery.key, None);
+    let Encoded { meta, prefix } = encoded;
+    let topic = meta.topic.as_deref().unwrap_or_default();
+    let payload = match &prefix {
+        Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
+        None => envelope.payload.clone(),
+    };
+    let overflows = || -> u64 {
+        let drops = publishers
+            .iter()
+            .filter_map(|publisher| publisher.dropped_on(topic));
+        drops
+            .map(|drops| drops.subscriber_budget + drops.subscriber_queue)
+            .sum()
+    };
+    let overflows_before = prefix.is_some().then(overflows);
+    let (mut copies, mut dropped) = (0, 0);
+    for publisher in publishers {
+        let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
+            let reason = "the message is larger than a subscriber's buffer";
+            return Err(Failure::refused(Refusal::TooLarge, reason));
+        };
+        copies += published.copies;
+        dropped += published.dropped;
+    }
+    // Only a gateway's buffer can overflow with a wrapped message.
+    if copies == 0 && dropped > 0 && overflows_before.is_some_and(|before| before == overflows()) {
+        return Err(needs_gateway(envelope));
+    }
+    Ok(Outcome::Fanned { copies, dropped })
+}
+
+/// Writes the wrapped metadata, if any, and the payload.
+pub(super) async fn write_payload(
+    transfer: &mut OutgoingTransfer,
+    prefix: Option<Bytes>,
+    payload: Bytes,
+) -> Result<(), weida::Error> {
+    if let Some(prefix) = prefix {
+        transfer.write_chunk(prefix).await?;
+    }
+    transfer.write_chunk(payload).await
+}

@@ -1,0 +1,549 @@
+//! Pushes a route's messages to one weida peer.
+//!
+//! Messages are written one after the other, each on its own stream, and confirmed concurrently by
+//! the transport's receipt or the peer's report. Neither wait has a timeout: a message is sent
+//! again only after the peer has refused it or the connection has ended.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, Fuse, FusedFuture as _};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
+use weida_bridge::{
+    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
+};
+
+use super::super::dial::Link;
+use super::super::errors::Failure;
+use super::super::extension::{Encoded, Encoder, Sequence, needs_gateway};
+use super::super::streamed;
+use super::{BATCH, write_payload};
+use crate::topology::route::RouteHandle;
+
+/// How long a peer that is not a gateway may send no report before the route's state says so.
+const SILENCE: Duration = Duration::from_secs(3);
+/// How long a resent message waits for its next attempt, after a peer that is not a current gateway
+/// has ended its report without a result. That peer may have delivered every copy.
+const RESEND_DELAY: Duration = Duration::from_secs(10);
+/// How long a peer that is not a current gateway has to refuse a path, besides two round trips.
+const PATH_CHECK: Duration = Duration::from_millis(200);
+
+/// Pushes a route's messages to one address.
+pub(in crate::weida) struct PushSink {
+    pub(in crate::weida) route: Arc<RouteHandle>,
+    pub(in crate::weida) pusher: Arc<Pusher>,
+    pub(in crate::weida) url: Arc<str>,
+    pub(in crate::weida) link: Link,
+    pub(in crate::weida) sink: SinkHandle,
+}
+
+impl PushSink {
+    /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
+    pub(in crate::weida) async fn run(mut self, stop: CancellationToken) {
+        let config = self.route.config();
+        let mut encoder = Encoder::new(config);
+        let mut state = PushState::new(&self, config.sink_route().ack_on);
+        let mut link_states = self.link.subscribe();
+        let mut stopped = pin!(stop.cancelled());
+        let mut silence = pin!(sleep(SILENCE));
+        let mut writing = pin!(Fuse::terminated());
+        let mut unconfirmed = FuturesUnordered::new();
+        let mut batch = Vec::new();
+        let (pusher, link) = (&*self.pusher, &self.link);
+        let confirm = |written: Written| Either::Left(written.confirm());
+        loop {
+            if writing.is_terminated() && unconfirmed.is_empty() {
+                if state.is_closed {
+                    return;
+                }
+                if state.expects_first_report() && !state.unsent.is_empty() {
+                    silence.as_mut().reset(Instant::now() + SILENCE);
+                }
+            }
+            while writing.is_terminated()
+                && let Some(push) = state.next_push(&mut encoder)
+            {
+                if push.delivery.envelope.body.is_some() {
+                    // A body arrives at its source's pace, and must not delay other keys.
+                    let sent = async move { push.write(pusher, link).await.confirm().await };
+                    unconfirmed.push(Either::Right(Box::pin(sent)));
+                    continue;
+                }
+                writing.set(push.write(pusher, link).fuse());
+                if let Some(written) = writing.as_mut().now_or_never() {
+                    state.note_written(&written);
+                    unconfirmed.push(confirm(written));
+                }
+            }
+            let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
+            let may_be_silent =
+                is_busy && state.expects_first_report() && (state.is_closed || !state.is_silent);
+            let room = if writing.is_terminated() {
+                state.room()
+            } else {
+                0
+            };
+            tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                Some(first) = unconfirmed.next() => {
+                    let more = std::iter::from_fn(|| unconfirmed.next().now_or_never().flatten());
+                    state.complete(std::iter::once(first).chain(more));
+                }
+                Ok(()) = link_states.changed() => {
+                    let link_state = link_states.borrow_and_update().clone();
+                    state.link_changed(link_state, pusher.peers_have_capability());
+                }
+                written = &mut writing => {
+                    state.note_written(&written);
+                    unconfirmed.push(confirm(written));
+                }
+                () = &mut silence, if may_be_silent => match state.is_closed {
+                    // The next sink, whose `ack_on` may suit this peer, resends the messages.
+                    true => return,
+                    false => state.report_silence(),
+                },
+                taken = self.sink.recv_many(&mut batch, room), if !state.is_closed => {
+                    state.unsent.extend(batch.drain(..));
+                    if taken.is_none() {
+                        state.is_closed = true;
+                        state.return_unsent();
+                    }
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+        }
+    }
+}
+
+/// The state of a [`PushSink`] apart from its futures.
+struct PushState {
+    sink: Completer,
+    url: Arc<str>,
+    link: Link,
+    ack_on: AckOn,
+    unsent: VecDeque<Delivery>,
+    delivered: Vec<(DeliveryId, Outcome)>,
+    /// The keys that have unconfirmed transfers.
+    keys: HashMap<u64, KeyTransfers>,
+    /// Distinguishes the sequences of this sink from those of others on the same connection.
+    sender: u64,
+    is_connected: bool,
+    is_gateway: bool,
+    /// The peer has had time to refuse the path since it connected or last turned a message back.
+    is_path_checked: bool,
+    /// The peer has reported a message on this connection.
+    has_reported: bool,
+    /// The route's state says that the peer sends no reports.
+    is_silent: bool,
+    is_closed: bool,
+}
+
+/// The unconfirmed transfers of one ordering key.
+#[derive(Default)]
+struct KeyTransfers {
+    unconfirmed: usize,
+    next_number: u64,
+    /// A streamed body is among the transfers or in `waiting`. It is sent alone to keep its place.
+    has_body: bool,
+    /// Messages that wait until all transfers are confirmed.
+    waiting: Vec<Delivery>,
+}
+
+impl PushState {
+    fn new(sink: &PushSink, ack_on: AckOn) -> Self {
+        Self {
+            sink: sink.sink.completer(),
+            url: Arc::clone(&sink.url),
+            link: sink.link.clone(),
+            ack_on,
+            unsent: VecDeque::new(),
+            delivered: Vec::new(),
+            keys: HashMap::new(),
+            sender: rand::random(),
+            is_connected: false,
+            is_gateway: false,
+            is_path_checked: false,
+            has_reported: false,
+            is_silent: false,
+            is_closed: false,
+        }
+    }
+
+    const fn room(&self) -> usize {
+        match self.is_connected {
+            true => BATCH,
+            false => 0,
+        }
+    }
+
+    const fn expects_first_report(&self) -> bool {
+        report_level(self.ack_on).is_some()
+            && self.is_connected
+            && !self.is_gateway
+            && !self.has_reported
+    }
+
+    const fn note_written(&mut self, written: &Written) {
+        // Only writing a payload reveals that the peer has stopped the stream.
+        self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
+    }
+
+    fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
+        self.is_connected = matches!(state, ConnectionState::Connected);
+        (self.has_reported, self.is_silent, self.is_path_checked) = (false, false, false);
+        if self.is_connected {
+            self.is_gateway = is_gateway;
+            self.sink.set_preserves_order(is_gateway);
+        } else {
+            self.return_unsent();
+        }
+        self.sink.set_state(state);
+    }
+
+    fn report_silence(&mut self) {
+        self.is_silent = true;
+        let reason = format!(
+            "the weida peer {} sends no delivery reports; make it report `{}`, or set \
+             ack_on = \"receipt\" (it may also be paused, or have no endpoint at this path)",
+            self.url, self.ack_on
+        );
+        self.sink.set_state(ConnectionState::Failed(reason.into()));
+    }
+
+    /// Encodes the next unsent message, and rejects those that cannot be encoded.
+    fn next_push(&mut self, encoder: &mut Encoder<'_>) -> Option<Push> {
+        loop {
+            let delivery = self.unsent.pop_front()?;
+            let is_streamed = delivery.envelope.body.is_some();
+            if self.is_gateway
+                && let Some(key) = self.keys.get_mut(&delivery.key)
+                && (is_streamed || key.has_body)
+            {
+                key.has_body = true;
+                key.waiting.push(delivery);
+                continue;
+            }
+            let mut encoded = match encoder.encode(&delivery.envelope) {
+                Ok(encoded) => encoded,
+                Err(failure) => {
+                    failure.complete(&self.sink, delivery.id, &self.url);
+                    continue;
+                }
+            };
+            let level = report_level(self.ack_on);
+            if let Some(level) = level {
+                let levels = [
+                    Acknowledgement::Accepted.into(),
+                    level.into(),
+                    REFUSED_LEVEL,
+                ];
+                let meta = encoded.meta.with_report(levels);
+                encoded.meta = meta.with_report_mode(ReportMode::FinalOnly);
+            }
+            let key = self.keys.entry(delivery.key).or_default();
+            if self.is_gateway {
+                let sequence = Sequence {
+                    id: self.sender ^ delivery.key,
+                    number: key.next_number,
+                };
+                encoded.order(delivery.key, level.map(|_| sequence));
+                key.next_number += 1;
+                key.has_body = is_streamed;
+            }
+            key.unconfirmed += 1;
+            let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
+            return Some(Push {
+                delivery,
+                encoded,
+                ack_on: self.ack_on,
+                to_gateway: self.is_gateway,
+                checks_path: !is_checked && !is_streamed,
+            });
+        }
+    }
+
+    fn complete(&mut self, results: impl Iterator<Item = Confirmation>) {
+        for Confirmation { id, key, result } in results {
+            match result {
+                Ok(outcome) => self.delivered.push((id, outcome)),
+                Err(failure) => {
+                    self.turn_back(key, &failure);
+                    failure.complete(&self.sink, id, &self.url);
+                }
+            }
+            if let Entry::Occupied(mut transfers) = self.keys.entry(key) {
+                transfers.get_mut().unconfirmed -= 1;
+                if transfers.get().unconfirmed == 0 {
+                    for delivery in transfers.remove().waiting.into_iter().rev() {
+                        self.unsent.push_front(delivery);
+                    }
+                }
+            }
+        }
+        if !self.delivered.is_empty() {
+            (self.has_reported, self.is_path_checked) = (true, true);
+            if std::mem::take(&mut self.is_silent) {
+                self.sink.set_state(ConnectionState::Connected);
+            }
+            self.sink.complete(self.delivered.drain(..));
+        }
+    }
+
+    /// Returns the unsent messages that would overtake the resend of a failed message of `key`.
+    fn turn_back(&mut self, key: u64, failure: &Failure) {
+        match failure {
+            Failure::Draining => {
+                self.link.set_draining(&self.url);
+                self.return_unsent();
+            }
+            Failure::Lost => self.return_unsent(),
+            Failure::Unavailable(_) | Failure::Final(Outcome::Indeterminate, _) => {
+                self.is_path_checked = false;
+                let transfers = self.keys.get_mut(&key).into_iter();
+                let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
+                let mut ids: Vec<_> = waiting.map(|delivery| delivery.id).collect();
+                self.unsent.retain(|delivery| {
+                    ids.extend((delivery.key == key).then_some(delivery.id));
+                    delivery.key != key
+                });
+                self.sink
+                    .complete(ids.into_iter().map(|id| (id, Outcome::Unavailable)));
+            }
+            Failure::Final(..) => {}
+        }
+    }
+
+    fn return_unsent(&mut self) {
+        let waiting = self.keys.values_mut().flat_map(|key| key.waiting.drain(..));
+        let unsent = waiting.chain(self.unsent.drain(..));
+        self.sink
+            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
+    }
+}
+
+/// Returns the level to order a report for, or `None` if the transport confirms the message.
+const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
+    match ack_on {
+        AckOn::Sent | AckOn::Receipt | AckOn::Reply => None,
+        AckOn::Accepted => Some(Acknowledgement::Accepted),
+        AckOn::Stored => Some(Acknowledgement::Stored),
+        AckOn::Processed => Some(Acknowledgement::Processed),
+    }
+}
+
+/// A message that is ready to be written.
+struct Push {
+    delivery: Delivery,
+    encoded: Encoded,
+    ack_on: AckOn,
+    to_gateway: bool,
+    /// Whether to pause between header and payload. A peer refuses a path by stopping the stream,
+    /// which its sender does not see once the transport has acknowledged the whole transfer.
+    checks_path: bool,
+}
+
+impl Push {
+    async fn write(self, pusher: &Pusher, link: &Link) -> Written {
+        let Encoded { meta, prefix } = self.encoded;
+        let envelope = &self.delivery.envelope;
+        let mut bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
+        let mut cursors = None;
+        let receipt = async {
+            let needs_capability = meta.needs_capability;
+            let mut transfer = match link.while_connected(pusher.open(meta)).await {
+                Ok(transfer) => transfer,
+                Err(Error::Unsupported) if needs_capability => return Err(needs_gateway(envelope)),
+                // Gateways accept every header that the encoder produces.
+                Err(Error::LimitExceeded(None))
+                    if !self.to_gateway && !envelope.meta.is_empty() =>
+                {
+                    let reason = "the frame header exceeds the peer's limit";
+                    return Err(Failure::dropped(DropCause::MetaTooLarge, reason));
+                }
+                Err(error) => return Err(Failure::of_error(&error, None)),
+            };
+            cursors = transfer.cursors();
+            if self.checks_path {
+                let connections = pusher.connection_stats();
+                let transports = connections.iter().filter_map(|stats| stats.transport);
+                let rtt = transports.map(|transport| transport.path.rtt).max();
+                Box::pin(sleep(PATH_CHECK + 2 * rtt.unwrap_or_default())).await;
+            }
+            let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+            if let (Ok(()), Some(body)) = (&written, &envelope.body) {
+                let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
+                let broke_off = |cause| match cause {
+                    DropCause::Expired => Failure::Unavailable("the streamed body stalled".into()),
+                    cause => Failure::dropped(cause, "the streamed body broke off"),
+                };
+                written = streamed.map_err(broke_off)?;
+                bytes += body.passed_bytes();
+            }
+            let stop = transfer.stop_reason();
+            let finished = written.and_then(|()| transfer.finish());
+            let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
+            finished.map_err(|error| match error {
+                // The peer cannot have the message, but may have closed the connection over it.
+                Error::ConnectionLost(_) if may_be_poison && stop.is_none() => Failure::Lost,
+                error => Failure::of_error(&error, stop),
+            })
+        };
+        Written {
+            receipt: receipt.await,
+            cursors,
+            bytes: bytes as u64,
+            id: self.delivery.id,
+            key: self.delivery.key,
+            is_resend: self.delivery.attempt > 0,
+            ack_on: self.ack_on,
+            to_gateway: self.to_gateway,
+        }
+    }
+}
+
+/// A transfer whose writing has ended.
+struct Written {
+    receipt: Result<weida::Delivery, Failure>,
+    cursors: Option<Cursors>,
+    bytes: u64,
+    id: DeliveryId,
+    key: u64,
+    is_resend: bool,
+    ack_on: AckOn,
+    to_gateway: bool,
+}
+
+/// The result of a transfer.
+struct Confirmation {
+    id: DeliveryId,
+    key: u64,
+    result: Result<Outcome, Failure>,
+}
+
+impl Written {
+    /// Waits until the peer has taken the message, or never will on this connection.
+    async fn confirm(self) -> Confirmation {
+        let receipt = async {
+            let receipt = self.receipt?;
+            if self.ack_on == AckOn::Sent {
+                let (copies, dropped) = (1, 0);
+                return Ok(Outcome::Fanned { copies, dropped });
+            }
+            receipt.settled().await?;
+            Ok(Outcome::Receipt)
+        };
+        let result = match self.cursors.zip(report_level(self.ack_on)) {
+            Some((cursors, level)) => {
+                let report = Report {
+                    cursors,
+                    level,
+                    bytes: self.bytes,
+                    from_gateway: self.to_gateway,
+                    is_resend: self.is_resend,
+                };
+                report.result(receipt).await
+            }
+            None => receipt.await,
+        };
+        let result = result.map_err(|failure| match failure {
+            // A gateway holds messages while its own destination is down, and never closes a
+            // connection because of one. An unstable link must not make them poison messages.
+            Failure::Lost if self.to_gateway && self.is_resend => {
+                Failure::Unavailable("the connection was lost".into())
+            }
+            other => other,
+        });
+        let (id, key) = (self.id, self.key);
+        Confirmation { id, key, result }
+    }
+}
+
+/// The report that a transfer ordered.
+struct Report {
+    cursors: Cursors,
+    level: Acknowledgement,
+    bytes: u64,
+    from_gateway: bool,
+    is_resend: bool,
+}
+
+impl Report {
+    async fn result(
+        mut self,
+        receipt: impl Future<Output = Result<Outcome, Failure>>,
+    ) -> Result<Outcome, Failure> {
+        let mut receipt = pin!(receipt.fuse());
+        while !self.has_reached(self.level) {
+            tokio::select! {
+                biased;
+                changed = self.cursors.changed() => if changed.is_none() {
+                    return self.result_at_end(receipt).await;
+                },
+                received = &mut receipt => match received {
+                    // A gateway stops a stream with this code for any reason, and reports which.
+                    Err(Failure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
+                    Err(Failure::Lost) | Ok(_) => {}
+                    Err(failure) => return Err(failure),
+                },
+            }
+        }
+        Ok(match self.level {
+            Acknowledgement::Processed => Outcome::Processed,
+            Acknowledgement::Stored => Outcome::Stored,
+            _ => Outcome::Accepted,
+        })
+    }
+
+    /// Interprets a report that has ended below the ordered level.
+    async fn result_at_end(
+        &self,
+        receipt: impl Future<Output = Result<Outcome, Failure>>,
+    ) -> Result<Outcome, Failure> {
+        let is_accepted = self.has_reached(Acknowledgement::Accepted);
+        if self.from_gateway && is_accepted {
+            // Its route has released the message at the highest level that its destination has.
+            return Ok(Outcome::Accepted);
+        }
+        if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
+            return Err(Failure::of_code(code));
+        }
+        let delay = match (is_accepted, self.is_resend) {
+            // The peer has the message, so this connection gets no second copy.
+            (true, _) => Duration::MAX,
+            (false, true) => RESEND_DELAY,
+            (false, false) => Duration::ZERO,
+        };
+        let waiting = async {
+            tokio::select! {
+                biased;
+                Err(failure) = receipt => failure,
+                () = self.cursors.connection_lost() => Failure::Lost,
+            }
+        };
+        // Boxed because it is rare, and many reports are awaited at once.
+        if let Ok(failure) = Box::pin(timeout(delay, waiting)).await {
+            return Err(failure);
+        }
+        let reason = format!(
+            "the peer ended its delivery report without `{:?}`; make it report that level, or set \
+             ack_on = \"receipt\" (a gateway of version 0.2 does this if it cannot deliver)",
+            self.level
+        );
+        Err(match self.is_resend {
+            true => Failure::Unavailable(reason),
+            false => Failure::Final(Outcome::Indeterminate, reason),
+        })
+    }
+
+    fn has_reached(&self, level: Acknowledgement) -> bool {
+        self.cursors.offset(level.into()) == Some(self.bytes)
+    }
+}

@@ -1,0 +1,197 @@
+//! Sends a route's requests to one weida replier.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason};
+use weida_bridge::{
+    Completer, ConnectionState, Delivery, DropCause, Envelope, Level, Outcome, Refusal, Reply,
+    SinkHandle,
+};
+
+use super::super::dial::Link;
+use super::super::errors::Failure;
+use super::super::extension::{Decoded, Encoded, Encoder, max_prefix_bytes, needs_gateway};
+use super::{BATCH, write_payload};
+use crate::topology::route::RouteHandle;
+
+/// How often an unanswered request checks whether its requester still waits.
+const CANCEL_CHECK: Duration = Duration::from_millis(500);
+
+/// Sends a route's requests to one address.
+pub(in crate::weida) struct RequestSink {
+    pub(in crate::weida) route: Arc<RouteHandle>,
+    pub(in crate::weida) requester: Arc<Requester>,
+    pub(in crate::weida) url: Arc<str>,
+    pub(in crate::weida) link: Link,
+    pub(in crate::weida) sink: SinkHandle,
+}
+
+impl RequestSink {
+    /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
+    pub(in crate::weida) async fn run(mut self, stop: CancellationToken) {
+        let mut encoder = Encoder::new(self.route.config());
+        let context = Exchanges {
+            requester: &self.requester,
+            link: &self.link,
+            url: &self.url,
+            sink: self.sink.completer(),
+            max_reply_bytes: self.route.max_message_bytes(),
+        };
+        let mut link_states = self.link.subscribe();
+        let mut stopped = pin!(stop.cancelled());
+        let mut exchanges = FuturesUnordered::new();
+        let mut batch = Vec::new();
+        let (mut room, mut is_closed) = (0, false);
+        while !is_closed || !exchanges.is_empty() {
+            tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                Some(()) = exchanges.next() => {}
+                Ok(()) = link_states.changed() => {
+                    let state = link_states.borrow_and_update().clone();
+                    room = if matches!(state, ConnectionState::Connected) { BATCH } else { 0 };
+                    self.sink.set_state(state);
+                }
+                taken = self.sink.recv_many(&mut batch, room), if !is_closed => {
+                    is_closed = taken.is_none();
+                    for delivery in batch.drain(..) {
+                        match encoder.encode(&delivery.envelope) {
+                            Ok(encoded) => exchanges.push(context.run(delivery, encoded)),
+                            Err(failure) => failure.complete(&self.sink, delivery.id, &self.url),
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// What the exchanges of one sink share.
+struct Exchanges<'a> {
+    requester: &'a Requester,
+    link: &'a Link,
+    url: &'a str,
+    sink: Completer,
+    max_reply_bytes: usize,
+}
+
+impl Exchanges<'_> {
+    /// Completes one delivery. Dropping the exchange cancels the request at the replier.
+    async fn run(&self, delivery: Delivery, encoded: Encoded) {
+        let abandoned = async {
+            loop {
+                match delivery.deadline {
+                    Some(at) if at <= Instant::now() + CANCEL_CHECK => {
+                        return sleep_until(at).await;
+                    }
+                    Some(_) | None => sleep(CANCEL_CHECK).await,
+                }
+                if !self.sink.is_pending(delivery.id) {
+                    return;
+                }
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.exchange(&delivery.envelope, encoded) => result,
+            () = abandoned => Err(no_reply("the peer did not reply in time")),
+        };
+        match result {
+            Ok(reply) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
+            Err(failure) => {
+                if failure == Failure::Draining {
+                    self.link.set_draining(self.url);
+                }
+                failure.complete(&self.sink, delivery.id, self.url);
+            }
+        }
+    }
+
+    async fn exchange(&self, envelope: &Envelope, encoded: Encoded) -> Result<Box<Reply>, Failure> {
+        let Encoded { meta, prefix } = encoded;
+        let (mut transfer, reply) = match self.link.while_connected(self.requester.open(meta)).await
+        {
+            Ok(exchange) => exchange,
+            Err(Error::Unsupported) if prefix.is_some() => return Err(needs_gateway(envelope)),
+            Err(error) => return Err(failure(&error, None)),
+        };
+        let send = async {
+            let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+            let stop = transfer.stop_reason();
+            let finished = written.and_then(|()| transfer.finish());
+            finished.map(drop).map_err(|error| failure(&error, stop))
+        };
+        // A replier may answer or refuse before it has read the whole request.
+        let (sent, reply) = tokio::join!(send, reply.answer());
+        match reply {
+            Ok(reply) => self.read(reply).await,
+            Err(error) => Err(match (failure(error.error(), error.stop_reason()), sent) {
+                // A request that was not written completely was not executed.
+                (Failure::Lost, Err(unsent)) | (_, Err(unsent @ Failure::Draining)) => unsent,
+                (unanswered, _) => unanswered,
+            }),
+        }
+    }
+
+    async fn read(&self, mut reply: IncomingTransfer) -> Result<Box<Reply>, Failure> {
+        let too_large = || Failure::refused(Refusal::TooLarge, "the reply is too large");
+        let max_bytes = self.max_reply_bytes + max_prefix_bytes(reply.meta());
+        let bytes = reply
+            .read_capped(max_bytes)
+            .await
+            .map_err(|error| match error {
+                Error::LimitExceeded(None) => too_large(),
+                other => no_reply(format!("the reply broke off: {other}")),
+            })?;
+        let mut decoded = Decoded::new(reply.meta(), Instant::now());
+        decoded
+            .set_payload(reply.meta(), bytes.into())
+            .ok_or_else(|| Failure::dropped(DropCause::BadPayload, "the reply is malformed"))?;
+        let envelope = decoded.envelope;
+        if envelope.payload.len() > self.max_reply_bytes {
+            return Err(too_large());
+        }
+        Ok(Box::new(Reply {
+            payload: envelope.payload,
+            content_type: envelope.content_type,
+            meta: envelope.meta,
+            achieved: reply.meta().achieved.map(level),
+            peer: envelope.peer,
+        }))
+    }
+}
+
+/// Classifies the error of an exchange. Unlike a message, a request does not wait for an endpoint
+/// to appear.
+fn failure(error: &Error, stop: Option<StopReason>) -> Failure {
+    let refused = |refusal| Failure::refused(refusal, error.to_string());
+    match error {
+        Error::UnknownEndpoint => refused(Refusal::UnknownEndpoint),
+        Error::Unsupported => refused(Refusal::Unsupported),
+        Error::LimitExceeded(None) if stop.is_none() => refused(Refusal::TooLarge),
+        Error::Indeterminate => Failure::Lost,
+        // The replier may have read the request before it reset the reply.
+        Error::Canceled if stop != Some(StopReason::ShuttingDown) => no_reply(error.to_string()),
+        _ if error.is_definite_failure() => Failure::of_error(error, stop),
+        _ => no_reply(error.to_string()),
+    }
+}
+
+fn no_reply(reason: impl Into<String>) -> Failure {
+    Failure::Final(Outcome::Indeterminate, reason.into())
+}
+
+const fn level(achieved: Acknowledgement) -> Level {
+    match achieved {
+        Acknowledgement::None | Acknowledgement::TransportReceipt => Level::Receipt,
+        Acknowledgement::Accepted => Level::Accepted,
+        Acknowledgement::Stored | Acknowledgement::Replicated => Level::Stored,
+        Acknowledgement::Processed => Level::Processed,
+    }
+}

@@ -1,0 +1,97 @@
+//! Delivery reports to weida peers that push to a route.
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use weida::{Acknowledgement, REFUSED_LEVEL, Reporter};
+use weida_bridge::metrics::ReportLossCause;
+use weida_bridge::{BoxFuture, Level};
+
+use crate::topology::route::Reports;
+
+/// The most reports of one source that wait for their pushers' flow control. The runtime gives
+/// each of them up after 10 s.
+const MAX_BLOCKED: usize = 4096;
+
+/// What a pusher is told about its message.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Report {
+    /// The route has released a transfer of this many bytes, at this level if it was delivered.
+    Released(Option<Level>, u64),
+    /// The route has not taken the message, for the reason with this code.
+    Refused(u64),
+}
+
+/// Sends the reports of one source.
+pub(super) struct ReportQueue<'a> {
+    reports: &'a Reports,
+    blocked: FuturesUnordered<BoxFuture<'a, ()>>,
+}
+
+impl<'a> ReportQueue<'a> {
+    pub(super) fn new(reports: &'a Reports) -> Self {
+        Self {
+            reports,
+            blocked: FuturesUnordered::new(),
+        }
+    }
+
+    /// Sends a report at once, or queues it if its pusher's flow control blocks it.
+    #[expect(
+        clippy::needless_pass_by_ref_mut,
+        reason = "queueing wakes no task, so only the task that polls the queue may send"
+    )]
+    pub(super) fn send(&mut self, reporter: Reporter, report: Report) {
+        let reports = self.reports;
+        let mut sending = Box::pin(async move {
+            if write(reporter, report).await.is_err() {
+                reports.count_lost(ReportLossCause::NotTaken);
+            }
+        });
+        if sending.as_mut().now_or_never().is_some() {
+            return;
+        }
+        if self.blocked.len() < MAX_BLOCKED {
+            self.blocked.push(sending);
+        } else {
+            reports.count_lost(ReportLossCause::Full);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocked.is_empty()
+    }
+
+    /// Drives the queued reports until one is done. Returns `None` if there are none.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(super) async fn next(&mut self) -> Option<()> {
+        self.blocked.next().await
+    }
+}
+
+/// Writes a report. The reporter skips the levels that the pusher did not order.
+async fn write(mut reporter: Reporter, report: Report) -> Result<(), weida::Error> {
+    match report {
+        Report::Released(reached, bytes) => {
+            for level in levels(reached) {
+                reporter.report((*level).into(), bytes).await?;
+            }
+        }
+        Report::Refused(code) => reporter.report(REFUSED_LEVEL, code).await?,
+    }
+    reporter.finish().await
+}
+
+/// Returns the levels to report for a released message. A processed message need not be stored.
+const fn levels(reached: Option<Level>) -> &'static [Acknowledgement] {
+    use Acknowledgement::{Accepted, Processed, Stored, TransportReceipt};
+
+    match reached {
+        None | Some(Level::Sent | Level::Receipt | Level::Accepted) => {
+            &[TransportReceipt, Accepted]
+        }
+        Some(Level::Stored) => &[TransportReceipt, Accepted, Stored],
+        Some(Level::Processed) => &[TransportReceipt, Accepted, Processed],
+    }
+}

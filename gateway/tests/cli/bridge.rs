@@ -1,0 +1,300 @@
+//! `bridge` and `check --connect`, against the MQTT listeners of another gateway.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use weida_testkit::{Process, Ready, Signal, free_address};
+
+use super::{gateway, text};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A gateway that stands in for a broker. Its two listeners share their topics.
+pub(super) struct Broker {
+    public: SocketAddr,
+    /// Requires the user `gw` with the password `s3cret`.
+    pub(super) private: SocketAddr,
+    admin: SocketAddr,
+    folder: tempfile::TempDir,
+    _process: Process,
+}
+
+impl Broker {
+    pub(super) async fn start() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let (public, private, admin) = (free_address(), free_address(), free_address());
+        let file = format!(
+            r##"
+credential = [{{ file = "users" }}]
+admin = {{ bind = "{admin}", token_file = "token" }}
+[[listener]]
+name = "public"
+protocol = "mqtt"
+bind = "{public}"
+auth = ["anonymous"]
+[[listener]]
+name = "private"
+protocol = "mqtt"
+bind = "{private}"
+auth = ["password"]
+[[acl]]
+principals = ["anonymous", "user:gw"]
+publish = ["#"]
+subscribe = ["#"]
+"##
+        );
+        std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
+        let token = folder.path().join("token");
+        std::fs::write(&token, "0123456789abcdef0123456789abcdef").unwrap();
+        std::fs::set_permissions(token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+            .unwrap();
+        gateway(
+            folder.path(),
+            &["passwd", "--file", "users", "set", "gw"],
+            "s3cret\n",
+        );
+        let process = Process::builder(BINARY)
+            .arg("run")
+            .current_dir(folder.path())
+            .ready(Ready::Line("ready".to_owned()))
+            .ready_within(PATIENCE);
+        Self {
+            public,
+            private,
+            admin,
+            _process: process.spawn().await.unwrap(),
+            folder,
+        }
+    }
+
+    /// Connects an anonymous MQTT 3.1.1 client.
+    async fn client(&self) -> TcpStream {
+        let mut stream = TcpStream::connect(self.public).await.unwrap();
+        send(&mut stream, 0x10, b"\x00\x04MQTT\x04\x02\x00\x00\x00\x00").await;
+        assert_eq!(receive(&mut stream).await, b"\x00\x00");
+        stream
+    }
+}
+
+async fn send(stream: &mut TcpStream, kind: u8, body: &[u8]) {
+    let header = [kind, body.len().try_into().unwrap()];
+    stream.write_all(&[&header, body].concat()).await.unwrap();
+}
+
+/// Returns the body of the next packet, which must be shorter than 128 bytes.
+async fn receive(stream: &mut TcpStream) -> Vec<u8> {
+    let header = timeout(PATIENCE, stream.read_u16()).await.unwrap().unwrap();
+    let mut body = vec![0; usize::from(header & 0x7f)];
+    stream.read_exact(&mut body).await.unwrap();
+    body
+}
+
+async fn start_bridge(state: &Path, arguments: &str) -> Process {
+    let process = Process::builder(BINARY)
+        .arg("bridge")
+        .args(arguments.split(' '))
+        .env("XDG_STATE_HOME", state)
+        .ready(Ready::Line("is running".to_owned()))
+        .ready_within(PATIENCE);
+    process.spawn().await.unwrap()
+}
+
+async fn expect_line(process: &Process, text: &str) {
+    let line = process.line(text, PATIENCE).await;
+    assert!(
+        line.is_some(),
+        "{text}: {:?} {:?}",
+        process.stdout(),
+        process.stderr()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
+    let (broker, state) = (Broker::start().await, tempfile::tempdir().unwrap());
+    let url = format!("mqtt://gw:s3cret@{}", broker.private);
+    let arguments = format!("--from {url} --topic in/a --topic in/b --to {url} --to-topic out/x");
+    let (mut publisher, mut subscriber) = (broker.client().await, broker.client().await);
+    send(&mut subscriber, 0x82, b"\x00\x01\x00\x05out/#\x00").await;
+    receive(&mut subscriber).await;
+
+    // The second message is published while no bridge is running.
+    for topic in ["in/a", "in/b"] {
+        let publish = [b"\x00\x04", topic.as_bytes(), b"\x00\x0121.5"].concat();
+        if topic == "in/b" {
+            send(&mut publisher, 0x32, &publish).await;
+        }
+        let mut bridge = start_bridge(state.path(), &arguments).await;
+        if topic == "in/a" {
+            expect_line(
+                &bridge,
+                "received 0, delivered 0 (0.0/s), waiting 0, dropped 0",
+            )
+            .await;
+            send(&mut publisher, 0x32, &publish).await;
+        }
+        assert_eq!(receive(&mut subscriber).await, b"\x00\x05out/x21.5");
+        bridge.signal(Signal::Int).unwrap();
+        assert!(bridge.wait(PATIENCE).await.unwrap().unwrap().success());
+        expect_line(&bridge, "stopped: received 1, delivered 1").await;
+        assert!(
+            ![bridge.stdout(), bridge.stderr()]
+                .concat()
+                .concat()
+                .contains("s3cret")
+        );
+    }
+    let folders = std::fs::read_dir(state.path().join("weida-gateway"));
+    assert_eq!(folders.unwrap().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bridges_run_side_by_side_and_say_why_a_broker_is_disconnected() {
+    let state = tempfile::tempdir().unwrap();
+    let arguments =
+        |topic| format!("--from mqtt://127.0.0.1:1 --topic {topic} --to nats://127.0.0.1:1");
+    let first = start_bridge(state.path(), &arguments("a")).await;
+    let mut second = start_bridge(state.path(), &arguments("b")).await;
+    expect_line(
+        &first,
+        "dropped 0; mqtt://127.0.0.1:1: the broker cannot be reached",
+    )
+    .await;
+    second.signal(Signal::Hup).unwrap();
+    assert!(second.wait(PATIENCE).await.unwrap().unwrap().success());
+
+    let duplicate = std::process::Command::new(BINARY)
+        .arg("bridge")
+        .args(arguments("a").split(' '))
+        .env("XDG_STATE_HOME", state.path())
+        .output();
+    assert!(text(&duplicate.unwrap().stderr).contains("another bridge"));
+}
+
+#[test]
+fn printed_file_passes_check() {
+    let folder = tempfile::tempdir().unwrap();
+    let sources = [
+        "mqtt://a --topic plant/# --topic site/+",
+        "amqp://localhost/prod --from-queue orders",
+        "amqp://localhost --topic plant.#",
+        "amqp10://a --from-queue /queues/orders",
+        "nats://a --topic plant.>",
+        "nats://a --from-stream PLANT",
+        "tcp://a:5556",
+    ];
+    let sinks = [
+        "mqtts://b --to-topic site/{topic}",
+        "amqp://localhost:1",
+        "amqp://localhost:1 --to-queue readings",
+        "amqp10://b --to-queue /queues/readings",
+        "nats://b --to-stream PLANT",
+        "tcp://b:5556",
+    ];
+    let from = sources.map(|source| format!("--from {source} --to mqtt://b"));
+    let to = sinks.map(|sink| format!("--from mqtt://a --topic plant/# --to {sink}"));
+    for arguments in from.iter().chain(&to) {
+        let words: Vec<_> = ["bridge", "--print"]
+            .into_iter()
+            .chain(arguments.split(' '))
+            .collect();
+        let printed = gateway(folder.path(), &words, "");
+        assert!(
+            printed.status.success(),
+            "{arguments}: {}",
+            text(&printed.stderr)
+        );
+        std::fs::write(folder.path().join("gateway.toml"), printed.stdout).unwrap();
+        let checked = gateway(folder.path(), &["check", "--strict"], "");
+        assert!(
+            checked.status.success(),
+            "{arguments}: {}",
+            text(&checked.stderr)
+        );
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn errors_name_the_flag_and_never_the_password() {
+    let folder = tempfile::tempdir().unwrap();
+    for (arguments, code, expected) in [
+        ("--from mqtt://a --to nats://b", 2, "needs --topic"),
+        (
+            "--from http://u:s3cret@a --to nats://b",
+            2,
+            "--from ...@a: invalid",
+        ),
+        (
+            "--from mqtt://a --topic a --to mqtt://b --to-queue q",
+            2,
+            "use --to-topic",
+        ),
+        (
+            "--from mqtt://a --topic a/#/b --to nats://b",
+            3,
+            "error: --topic: ",
+        ),
+        (
+            "--from mqtt://a --topic a --to nats://b --to-topic {x}",
+            3,
+            "error: --to-topic: ",
+        ),
+        (
+            "--from mqtt://a --topic plant.> --to nats://b",
+            0,
+            "warning: --topic: ",
+        ),
+        (
+            "--from mqtt://a --topic a --to nats://u:s3cret@b",
+            3,
+            "--allow-plaintext-password",
+        ),
+        (
+            "--from mqtt://a --topic a --to tls://u:s3cret@b",
+            0,
+            "from WEIDA_TO_PASSWORD",
+        ),
+    ] {
+        let words: Vec<_> = ["bridge", "--print"]
+            .into_iter()
+            .chain(arguments.split(' '))
+            .collect();
+        let output = gateway(folder.path(), &words, "");
+        let messages = [text(&output.stdout), text(&output.stderr)].concat();
+        assert_eq!(output.status.code(), Some(code), "{arguments}: {messages}");
+        assert!(
+            messages.contains(expected) && !messages.contains("s3cret"),
+            "{messages}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_connect_reports_every_broker_and_fails_if_one_fails() {
+    let (broker, folder) = (Broker::start().await, tempfile::tempdir().unwrap());
+    let table = |name, address| format!("[[broker]]\nname = '{name}'\nurl = 'mqtt://{address}'\n");
+    let file = table("closed", broker.private) + &table("open", broker.public);
+    std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
+    let output = gateway(folder.path(), &["check", "--connect"], "");
+    assert_eq!(output.status.code(), Some(6));
+    assert!(text(&output.stdout).contains("broker open: connected"));
+    assert!(text(&output.stderr).contains("error: broker closed: "));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_diff_uses_the_configured_token() {
+    let broker = Broker::start().await;
+    let url = format!("http://{}", broker.admin);
+    let output = gateway(broker.folder.path(), &["check", "--diff", &url], "");
+    assert!(
+        text(&output.stdout).contains("no changes"),
+        "{}",
+        text(&output.stderr)
+    );
+}

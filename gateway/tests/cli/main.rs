@@ -1,0 +1,767 @@
+//! The commands, run as real processes: their output, exit codes and files.
+
+#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+
+mod bridge;
+mod init;
+
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use weida_testkit::free_address;
+
+fn gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
+        .args(arguments)
+        .current_dir(folder)
+        .env_clear()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the binary starts");
+    let mut pipe = child.stdin.take().expect("stdin is piped");
+    // A command that reads nothing may be gone already.
+    let _: std::io::Result<()> = pipe.write_all(stdin.as_bytes());
+    drop(pipe);
+    child.wait_with_output().expect("the binary ends")
+}
+
+fn text(bytes: &[u8]) -> &str {
+    std::str::from_utf8(bytes).expect("output is UTF-8")
+}
+
+#[cfg(unix)]
+fn mode(path: &Path) -> u32 {
+    use std::os::unix::fs::PermissionsExt as _;
+    std::fs::metadata(path)
+        .expect("the file is there")
+        .permissions()
+        .mode()
+        & 0o777
+}
+
+#[test]
+fn identity_init_writes_once_for_the_owner_only() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("a/b/identity.key");
+    let arguments = ["identity", "init", "--key-file", "a/b/identity.key"];
+    let first = gateway(folder.path(), &arguments, "");
+    assert_eq!(first.status.code(), Some(0), "{}", text(&first.stderr));
+    let fingerprint = text(&first.stdout).trim().to_owned();
+    assert!(
+        fingerprint.starts_with("sha256:") && fingerprint.len() == 71,
+        "{fingerprint}"
+    );
+    assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
+    let before = std::fs::read(&file).unwrap();
+
+    let again = gateway(folder.path(), &arguments, "");
+    assert_eq!(again.status.code(), Some(1));
+    assert!(text(&again.stderr).contains("will not be overwritten"));
+    assert_eq!(std::fs::read(&file).unwrap(), before);
+
+    let show = gateway(
+        folder.path(),
+        &["identity", "show", "--key-file", "a/b/identity.key"],
+        "",
+    );
+    let lines: Vec<&str> = text(&show.stdout).lines().collect();
+    let address = format!("weida://{fingerprint}@HOST:PORT/PATH");
+    assert_eq!(lines, [&*fingerprint, &*address]);
+    let json = gateway(
+        folder.path(),
+        &[
+            "identity",
+            "show",
+            "--json",
+            "--key-file",
+            "a/b/identity.key",
+        ],
+        "",
+    );
+    let value: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
+    assert_eq!(
+        (&value["schema"], value["fingerprint"].as_str()),
+        (&1.into(), Some(&*fingerprint))
+    );
+    assert!(!text(&json.stdout).contains("PRIVATE KEY"));
+}
+
+#[test]
+fn identity_init_does_not_follow_a_dangling_link() {
+    let folder = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("elsewhere", folder.path().join("identity.key")).unwrap();
+    let output = gateway(
+        folder.path(),
+        &["identity", "init", "--key-file", "identity.key"],
+        "",
+    );
+    assert_eq!(output.status.code(), Some(1));
+    assert!(!folder.path().join("elsewhere").exists());
+}
+
+#[test]
+fn identity_show_of_nothing_fails() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(
+        folder.path(),
+        &["identity", "show", "--key-file", "no.key"],
+        "",
+    );
+    assert_eq!(output.status.code(), Some(1));
+    assert!(
+        text(&output.stderr).contains("no.key does not exist; create it with `identity init`"),
+        "{}",
+        text(&output.stderr)
+    );
+}
+
+/// A file that is not there has no users to list and no password to verify: exit 1, not silence.
+#[test]
+fn passwd_says_when_there_is_no_file() {
+    let folder = tempfile::tempdir().unwrap();
+    for command in [&["list"][..], &["verify", "ann"]] {
+        let arguments = [&["passwd", "--file", "none"], command].concat();
+        let output = gateway(folder.path(), &arguments, "x\n");
+        assert_eq!(output.status.code(), Some(1), "{command:?}");
+        assert!(text(&output.stderr).contains("no such file"), "{output:?}");
+        assert!(output.stdout.is_empty());
+    }
+    assert!(!folder.path().join("none").exists());
+}
+
+#[test]
+fn passwd_sets_verifies_lists_and_deletes() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = |arguments: &[&str], stdin: &str| {
+        let all = [&["passwd", "--file", "passwd"], arguments].concat();
+        gateway(folder.path(), &all, stdin)
+    };
+    let file = folder.path().join("passwd");
+    assert_eq!(run(&["set", "alice"], "s3cret\n").status.code(), Some(0));
+    assert_eq!(mode(&file), 0o600);
+    let line = std::fs::read_to_string(&file).unwrap();
+    assert!(
+        line.starts_with("alice:$argon2id$v=19$m=19456,t=2,p=1$"),
+        "{line}"
+    );
+    assert_eq!(run(&["set", "bob"], "other").status.code(), Some(0));
+    assert_eq!(text(&run(&["list"], "").stdout), "alice\nbob\n");
+    assert_eq!(run(&["verify", "alice"], "s3cret\n").status.code(), Some(0));
+    assert_eq!(run(&["verify", "alice"], "S3cret\n").status.code(), Some(1));
+    assert_eq!(run(&["verify", "carol"], "s3cret\n").status.code(), Some(1));
+
+    assert_eq!(run(&["set", "alice"], "new\r\n").status.code(), Some(0));
+    assert_eq!(run(&["verify", "alice"], "new").status.code(), Some(0));
+    assert_eq!(
+        text(&run(&["list"], "").stdout),
+        "alice\nbob\n",
+        "a user keeps the place"
+    );
+    assert_eq!(run(&["delete", "alice"], "").status.code(), Some(0));
+    assert_eq!(run(&["delete", "alice"], "").status.code(), Some(1));
+    assert_eq!(text(&run(&["list"], "").stdout), "bob\n");
+    let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
+    assert_eq!(left.len(), 1, "no temporary file stays behind");
+}
+
+#[test]
+fn passwd_refuses_names_and_passwords_that_no_login_could_use() {
+    let folder = tempfile::tempdir().unwrap();
+    let set = |user: &str, password: &str| {
+        gateway(
+            folder.path(),
+            &["passwd", "--file", "passwd", "set", user],
+            password,
+        )
+    };
+    for user in ["", "a:b", "a\tb", " a", "a ", &"x".repeat(129)] {
+        assert_eq!(set(user, "good").status.code(), Some(1), "{user:?}");
+    }
+    let long = "x".repeat(513);
+    for password in ["", "\n", &long, &format!("{long}\n")] {
+        assert_eq!(
+            set("alice", password).status.code(),
+            Some(1),
+            "{} bytes",
+            password.len()
+        );
+    }
+    assert!(!folder.path().join("passwd").exists());
+    assert_eq!(set("alice", &"x".repeat(512)).status.code(), Some(0));
+}
+
+/// A file half understood would lock out, or let in, the wrong people: it is left as it is.
+#[test]
+fn passwd_leaves_a_file_with_a_bad_line_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("passwd");
+    for bad in ["alice:plain\n", "\n", "# users\n", "alice\n"] {
+        std::fs::write(&file, bad).unwrap();
+        let output = gateway(
+            folder.path(),
+            &["passwd", "--file", "passwd", "set", "bob"],
+            "x\n",
+        );
+        assert_eq!(output.status.code(), Some(1), "{bad:?}");
+        assert!(
+            text(&output.stderr).contains("line 1"),
+            "{}",
+            text(&output.stderr)
+        );
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), bad);
+    }
+}
+
+#[test]
+fn passwd_keeps_the_mode_that_the_owner_chose() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("passwd");
+    std::fs::write(&file, "").unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
+    let output = gateway(
+        folder.path(),
+        &["passwd", "--file", "passwd", "set", "bob"],
+        "x\n",
+    );
+    assert_eq!((output.status.code(), mode(&file)), (Some(0), 0o640));
+}
+
+/// A password never stands in the arguments, where everybody on the machine could read it.
+#[test]
+fn passwd_takes_no_password_as_an_argument() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(
+        folder.path(),
+        &["passwd", "--file", "passwd", "set", "bob", "s3cret"],
+        "",
+    );
+    assert_eq!(output.status.code(), Some(2));
+}
+
+#[test]
+fn passwd_finds_the_file_of_the_configuration() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(
+        folder.path().join("gateway.toml"),
+        "[[credential]]\nfile = \"users\"\n",
+    )
+    .unwrap();
+    let output = gateway(
+        folder.path(),
+        &["-c", "gateway.toml", "passwd", "set", "bob"],
+        "x\n",
+    );
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    assert!(folder.path().join("users").exists());
+}
+
+#[test]
+fn status_says_when_nobody_answers() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("http://{}", free_address());
+    for flags in [&[][..], &["--ready"], &["--live"], &["--json"]] {
+        let all = [&["status", "--url", &*url], flags].concat();
+        let output = gateway(folder.path(), &all, "");
+        assert_eq!(output.status.code(), Some(7), "{flags:?}");
+        let said = text(&output.stderr);
+        assert!(
+            said.contains("no gateway is reachable at http://127.0.0.1:"),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn completions_are_printed_for_every_shell() {
+    let folder = tempfile::tempdir().unwrap();
+    for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
+        let output = gateway(folder.path(), &["completions", shell], "");
+        assert_eq!(output.status.code(), Some(0), "{shell}");
+        assert!(text(&output.stdout).contains("weida-gateway"), "{shell}");
+    }
+}
+
+#[test]
+fn no_arguments_and_wrong_ones_exit_2() {
+    let folder = tempfile::tempdir().unwrap();
+    for arguments in [
+        &[][..],
+        &["frobnicate"],
+        &["identity"],
+        &["completions", "cmd.exe"],
+    ] {
+        assert_eq!(
+            gateway(folder.path(), arguments, "").status.code(),
+            Some(2),
+            "{arguments:?}"
+        );
+    }
+    assert_eq!(
+        gateway(folder.path(), &["--version"], "").status.code(),
+        Some(0)
+    );
+}
+
+/// Whoever asks a running gateway hears it whatever became of its file: a container with a rejected configuration is healthy.
+#[test]
+fn status_asks_a_gateway_whose_file_is_wrong_by_now() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("gateway.toml");
+    for rest in [
+        "[[route]]\nname = 7\nno_such_key = true\n",
+        "[gateway]\ndata_dir = \"data\"\n[[listen]]\nname = \n",
+    ] {
+        let (url, served) = answering(vec![(200, "ready\n")]);
+        let bind = url.strip_prefix("http://").unwrap();
+        std::fs::write(&file, format!("[admin]\nbind = \"{bind}\"\n{rest}")).unwrap();
+        let output = gateway(
+            folder.path(),
+            &["-c", "gateway.toml", "status", "--ready"],
+            "",
+        );
+        assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+        assert!(served.join().unwrap()[0].starts_with("GET /readyz "));
+    }
+    std::fs::write(&file, "nonsense").unwrap();
+    for (command, code) in [(&["status"][..], 3), (&["routes", "list"][..], 1)] {
+        let arguments = [&["-c", "gateway.toml"][..], command].concat();
+        let output = gateway(folder.path(), &arguments, "");
+        assert_eq!(output.status.code(), Some(code), "{command:?}");
+    }
+}
+
+/// `status` never guesses: another gateway may be at the default address.
+#[test]
+fn status_asks_only_where_it_was_told_to() {
+    let folder = tempfile::tempdir().unwrap();
+    let status = |arguments: &[&str]| {
+        let output = gateway(folder.path(), arguments, "");
+        (output.status.code(), text(&output.stderr).to_owned())
+    };
+    let (code, said) = status(&["-c", "none.toml", "status"]);
+    assert_eq!(code, Some(3), "{said}");
+    assert!(
+        said.contains("error[E001]") && said.contains("--url"),
+        "{said}"
+    );
+    std::fs::write(folder.path().join("bad.toml"), "[admin]\nbind = 7\n").unwrap();
+    let (code, said) = status(&["-c", "bad.toml", "status"]);
+    assert_eq!(code, Some(3), "{said}");
+    let good = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/good/smallest.toml");
+    let any = std::fs::read_to_string(good).unwrap() + "\n[admin]\nbind = \"127.0.0.1:0\"\n";
+    std::fs::write(folder.path().join("any.toml"), any).unwrap();
+    let (code, said) = status(&["-c", "any.toml", "status"]);
+    assert_eq!(code, Some(2), "{said}");
+    assert!(said.contains("pass --url"), "{said}");
+    for url in [
+        "127.0.0.1:7480",
+        "http://127.0.0.1",
+        "http://127.0.0.1:x",
+        "http://127.0.0.1:7480/metrics",
+        "http://::1:7480",
+        "http://:7480",
+        "",
+    ] {
+        let (code, said) = status(&["status", "--url", url]);
+        assert_eq!(code, Some(2), "{url:?}: {said}");
+    }
+}
+
+/// A result that nobody can have got is no success.
+#[test]
+fn a_full_disk_is_no_success() {
+    let folder = tempfile::tempdir().unwrap();
+    let good = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/good/smallest.toml");
+    for format in ["text", "json"] {
+        let full = std::fs::File::options()
+            .write(true)
+            .open("/dev/full")
+            .unwrap();
+        let status = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
+            .args(["check", "--allow-overcommit", "--format", format, "-c"])
+            .arg(&good)
+            .current_dir(folder.path())
+            .env_clear()
+            .stdout(full)
+            .stderr(Stdio::null())
+            .status()
+            .unwrap();
+        assert_eq!(status.code(), Some(1), "{format}");
+    }
+}
+
+/// `--config` stands in the help of every command; one that has its own file says so.
+#[test]
+fn quickstart_says_that_it_has_its_own_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(folder.path(), &["-c", "mine.toml", "quickstart"], "");
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output.stderr).contains("--config mine.toml run"));
+    assert!(!folder.path().join("weida-gateway-data").exists());
+}
+
+/// A pipe is no terminal: whoever reads it gets no escape sequence.
+#[test]
+fn colours_are_for_terminals() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(folder.path(), &["-c", "no-such.toml", "check"], "");
+    assert!(text(&output.stderr).contains("error[E001]"));
+    assert!(!output.stderr.contains(&0x1b));
+}
+
+#[test]
+fn passwd_changes_made_at_once_are_all_kept() {
+    let folder = tempfile::tempdir().unwrap();
+    let users: Vec<String> = (0..8).map(|at| format!("user{at}")).collect();
+    std::thread::scope(|scope| {
+        for user in &users {
+            scope.spawn(|| {
+                let arguments = ["passwd", "--file", "passwd", "set", user];
+                let set = gateway(folder.path(), &arguments, "s3cret\n");
+                assert_eq!(set.status.code(), Some(0), "{}", text(&set.stderr));
+            });
+        }
+    });
+    let list = gateway(folder.path(), &["passwd", "--file", "passwd", "list"], "");
+    let mut known: Vec<&str> = text(&list.stdout).lines().collect();
+    known.sort_unstable();
+    assert_eq!(known, users);
+}
+
+/// What a peer needs to dial this gateway, one address for each listener and path; the lines are complete but for what only
+/// the reader can know.
+#[test]
+fn identity_show_prints_the_addresses_that_peers_dial() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = r##"
+[gateway]
+data_dir = "data"
+[[listen]]
+name = "near"
+protocol = "weida"
+bind = "[::1]:7443"
+[[listen]]
+name = "far"
+protocol = "weida"
+bind = "0.0.0.0:0"
+[[listen]]
+name = "mqtt"
+protocol = "mqtt"
+bind = "127.0.0.1:1883"
+auth = ["anonymous"]
+[[route]]
+name = "up"
+from = { listen = "mqtt", filter = "up/#" }
+to = { weida = "/up", pattern = "publish" }
+delivery = "at-most-once"
+[[route]]
+name = "also-up"
+from = { listen = "mqtt", filter = "also/#" }
+to = { weida = "/up", pattern = "publish" }
+delivery = "at-most-once"
+[[route]]
+name = "down"
+from = { weida = "/down", pattern = "pull" }
+to = { listen = "mqtt" }
+"##;
+    std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
+    let init = gateway(
+        folder.path(),
+        &["-c", "gateway.toml", "identity", "init"],
+        "",
+    );
+    let key = text(&init.stdout).trim().to_owned();
+    // A running gateway has the folder, and the answer is the same.
+    let lock = std::fs::File::create(folder.path().join("data/lock")).unwrap();
+    lock.lock().unwrap();
+    let show = |flags: &[&str]| {
+        let all = [&["-c", "gateway.toml", "identity", "show"], flags].concat();
+        gateway(folder.path(), &all, "")
+    };
+    let output = show(&[]);
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let wanted = [
+        format!("weida://{key}@[::1]:7443/up"),
+        format!("weida://{key}@[::1]:7443/down"),
+        format!("weida://{key}@HOST:PORT/up"),
+        format!("weida://{key}@HOST:PORT/down"),
+    ];
+    let lines: Vec<&str> = text(&output.stdout).lines().collect();
+    assert_eq!(
+        (lines[0], &lines[1..]),
+        (&*key, &wanted.each_ref().map(|it| &**it)[..])
+    );
+    let json: serde_json::Value = serde_json::from_slice(&show(&["--json"]).stdout).unwrap();
+    assert_eq!(json["addresses"], serde_json::json!(wanted));
+}
+
+/// A key that everybody can read is refused by name, whether a configuration names it or the command line does.
+#[test]
+fn identity_show_refuses_a_key_that_everybody_can_read() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    gateway(
+        folder.path(),
+        &["identity", "init", "--key-file", "identity.key"],
+        "",
+    );
+    let file = folder.path().join("identity.key");
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
+    let output = gateway(
+        folder.path(),
+        &["identity", "show", "--key-file", "identity.key"],
+        "",
+    );
+    assert_eq!(output.status.code(), Some(1));
+    let said = text(&output.stderr);
+    assert!(said.contains("identity.key is world-readable"), "{said}");
+    assert!(said.contains("chmod o-rwx"), "{said}");
+    assert!(output.stdout.is_empty());
+    let output = gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
+    assert_eq!(output.status.code(), Some(1), "a folder is no key");
+}
+
+/// What the gateway of a test answers, in order, whatever is asked.
+fn answering(answers: Vec<(u16, &'static str)>) -> (String, std::thread::JoinHandle<Vec<String>>) {
+    use std::io::Read as _;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let served = std::thread::spawn(move || {
+        let mut asked = Vec::new();
+        for (code, body) in answers {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut request = Vec::new();
+            let mut some = [0; 512];
+            while !request.ends_with(b"\r\n\r\n") {
+                let read = stream.read(&mut some).unwrap();
+                assert_ne!(read, 0, "half a request");
+                request.extend_from_slice(&some[..read]);
+            }
+            let answer = format!("HTTP/1.1 {code} X\r\nconnection: close\r\n\r\n{body}");
+            stream.write_all(answer.as_bytes()).unwrap();
+            asked.push(String::from_utf8(request).unwrap());
+        }
+        asked
+    });
+    (url, served)
+}
+
+/// Without the token `status` says what everybody may know; with a wrong one it says that it is wrong.
+#[test]
+fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
+    let folder = tempfile::tempdir().unwrap();
+    let ready = r#"{"ready":true,"reasons":[],"checks":{}}"#;
+    let page = r#"{"name":"plant-7","routes":[]}"#;
+    let answers = |last| vec![(200, "ok\n"), (200, ready), last];
+    std::fs::write(folder.path().join("token"), "not-the-token\n").unwrap();
+    let ask = |url: &str, flags: &[&str]| {
+        gateway(
+            folder.path(),
+            &[&["status", "--url", url], flags].concat(),
+            "",
+        )
+    };
+
+    let (url, served) = answering(answers((401, "{}")));
+    let output = ask(&url, &[]);
+    assert_eq!(output.status.code(), Some(0), "ready is ready");
+    assert!(text(&output.stdout).contains("ready     yes"));
+    assert!(
+        text(&output.stderr).contains("--token-file"),
+        "{}",
+        text(&output.stderr)
+    );
+    assert!(!served.join().unwrap()[2].contains("Bearer"));
+
+    let (url, served) = answering(answers((401, "{}")));
+    let output = ask(&url, &["--token-file", "token"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(
+        text(&output.stderr).contains("rejected the token"),
+        "{}",
+        text(&output.stderr)
+    );
+    assert!(served.join().unwrap()[2].contains("Bearer not-the-token\r\n"));
+
+    let (url, served) = answering(answers((429, "{}")));
+    let output = ask(&url, &["--token-file", "token"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(
+        text(&output.stderr).contains("try again in a minute"),
+        "{}",
+        text(&output.stderr)
+    );
+    served.join().unwrap();
+
+    let (url, served) = answering(answers((200, page)));
+    let output = ask(&url, &["--token-file", "token", "--json"]);
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(json["detail"]["status"]["name"], "plant-7");
+    served.join().unwrap();
+
+    // With `metrics_auth` the probes want it too.
+    for flags in [&["--ready"][..], &["--live"]] {
+        let (url, served) = answering(vec![(401, "{}")]);
+        let output = ask(&url, flags);
+        assert_eq!(output.status.code(), Some(1));
+        assert!(
+            text(&output.stderr).contains("--token-file"),
+            "{}",
+            text(&output.stderr)
+        );
+        served.join().unwrap();
+    }
+}
+
+/// A token file that is none, or is not there, is named before anybody is asked.
+#[test]
+fn status_names_a_token_file_that_is_none() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("two-lines"), "a\nb\n").unwrap();
+    std::fs::write(folder.path().join("empty"), "\n").unwrap();
+    for (file, why) in [
+        ("none", "No such file"),
+        ("two-lines", "printable ASCII"),
+        ("empty", "printable ASCII"),
+    ] {
+        let arguments = [
+            "status",
+            "--url",
+            "http://127.0.0.1:1",
+            "--token-file",
+            file,
+        ];
+        let output = gateway(folder.path(), &arguments, "");
+        let said = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{said}");
+        assert!(said.contains(file) && said.contains(why), "{said}");
+    }
+}
+
+/// The next key waits beside the one in force until its time, and both are shown.
+#[test]
+fn identity_rotate_makes_the_next_key() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = |words: &[&str]| {
+        let words = [&["identity"], words, &["--key-file", "id.key"]].concat();
+        let output = gateway(folder.path(), &words, "");
+        let (out, said) = (text(&output.stdout), text(&output.stderr));
+        (output.status.code(), out.to_owned(), said.to_owned())
+    };
+    assert_eq!(
+        run(&["rotate"]).0,
+        Some(1),
+        "there is none to take over from"
+    );
+    let (_, first, _) = run(&["init"]);
+    let (code, next, said) = run(&["rotate", "--overlap", "1h"]);
+    assert_eq!(code, Some(0), "{said}");
+    assert!(next.starts_with("sha256:") && next != first);
+    assert_eq!(mode(&folder.path().join("id.key.next")), 0o600);
+    assert_eq!(run(&["rotate"]).0, Some(1), "one waits already");
+    let (_, shown, said) = run(&["show"]);
+    assert!(shown.starts_with(first.trim()), "{shown}");
+    assert!(said.contains(next.trim()), "{said}");
+}
+
+#[test]
+fn man_writes_a_page_for_each_command() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(folder.path(), &["man", "pages"], "");
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    for (page, word) in [
+        ("weida-gateway.1", "weida\\-gateway"),
+        ("weida-gateway-routes.1", "pause"),
+        ("weida-gateway.toml.5", "limits.max_sessions"),
+    ] {
+        let page = std::fs::read_to_string(folder.path().join("pages").join(page));
+        assert!(page.unwrap().contains(word), "{word}");
+    }
+}
+
+/// Editors read it, so it must say what the loader says.
+#[test]
+fn check_prints_a_schema_of_the_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = gateway(folder.path(), &["check", "--schema"], "");
+    let schema: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let limits = &schema["properties"]["limits"];
+    assert_eq!(limits["additionalProperties"], false);
+    assert_eq!(limits["properties"]["max_sessions"]["type"], "integer");
+    assert_eq!(schema["properties"]["route"]["type"], "array");
+}
+
+/// A page that is made of what the program says of itself. `BLESS=1` writes it anew.
+fn is_up_to_date(page: &str, wanted: &str) {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../docs")
+        .join(page);
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(&file, wanted).unwrap();
+    }
+    let old = std::fs::read_to_string(&file).unwrap_or_default();
+    assert!(
+        old == wanted,
+        "docs/{page} is out of date: run with BLESS=1"
+    );
+}
+
+#[test]
+fn the_page_of_commands_is_up_to_date() {
+    let folder = tempfile::tempdir().unwrap();
+    let help = |words: &[&str]| {
+        let arguments = [words, &["--help"]].concat();
+        let output = gateway(folder.path(), &arguments, "");
+        assert_eq!(output.status.code(), Some(0));
+        let lines = text(&output.stdout).lines();
+        lines.map(str::trim_end).collect::<Vec<_>>().join("\n")
+    };
+    // `  word  what it does`, below the line `Commands:`.
+    let commands = |help: &str| -> Vec<String> {
+        let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+        let words = list.take_while(|line| line.starts_with("  "));
+        let words = words.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let words = words.filter(|word| !word.is_empty() && *word != "help");
+        words.map(str::to_owned).collect()
+    };
+    let whole = help(&[]);
+    let mut page = format!(
+        "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n[Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
+    );
+    for command in commands(&whole) {
+        let said = help(&[&command]);
+        page += &format!("\n## `{command}`\n\n```text\n{said}\n```\n");
+        for inner in commands(&said) {
+            let said = help(&[&command, &inner]);
+            page += &format!("\n### `{command} {inner}`\n\n```text\n{said}\n```\n");
+        }
+    }
+    is_up_to_date("commands.md", &page);
+}
+
+#[test]
+fn the_page_of_the_api_is_up_to_date() {
+    let description = serde_json::to_value(weida_gateway::admin::description()).unwrap();
+    let mut page = "# Admin API\n\n\
+        A running gateway serves the full OpenAPI description, with every field, at\n\
+        `/api/v1/openapi.json`. See [Operating the gateway](operating.md) for tokens and roles.\n\n\
+        | Request | Description |\n| --- | --- |\n"
+        .to_owned();
+    for (path, methods) in description["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            let about = ["summary", "description"]
+                .iter()
+                .find_map(|it| operation[it].as_str());
+            let about = about
+                .unwrap_or_default()
+                .replace('\n', " ")
+                .replace('|', "\\|");
+            page += &format!("| {} `{path}` | {about} |\n", method.to_uppercase());
+        }
+    }
+    is_up_to_date("api.md", &page);
+}

@@ -1,0 +1,196 @@
+//! A newcomer makes a mistake in the twelve-line bridge, and follows the advice.
+
+use weida_gateway::config::{Diagnostic, Severity};
+
+use super::{Loaded, diagnostics, load_with, repository, valid};
+
+/// Returns the first example of the configuration page.
+fn bridge() -> String {
+    let page = std::fs::read_to_string(repository("docs/configuration.md")).expect("the page");
+    let example = page
+        .split("```toml\n")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next());
+    example.expect("an example").to_owned()
+}
+
+fn check(text: &str) -> Loaded {
+    load_with(text, &[("RABBIT_PASSWORD", "guest"), ("PASSWORD", "guest")])
+}
+
+/// Replaces `good` with `bad` in the bridge, and returns the text and its only error.
+#[track_caller]
+fn mistake(good: &str, bad: &str) -> (String, Diagnostic) {
+    assert!(bridge().contains(good), "{good}");
+    let text = bridge().replacen(good, bad, 1);
+    let found = diagnostics(check(&text));
+    assert_eq!(found.error_count(), 1, "{bad}\n{}", found.to_text(false));
+    let error = found.iter().find(|entry| entry.severity == Severity::Error);
+    (text, error.expect("one error").clone())
+}
+
+const MQTT_URL: &str = "url = \"mqtt://localhost\"";
+const AMQP_URL: &str = "url = \"amqp://localhost\"";
+const ROUTE: &str = "name = \"readings\"";
+
+#[test]
+fn twelve_lines_are_a_complete_bridge() {
+    assert_eq!(bridge().lines().filter(|line| !line.is_empty()).count(), 12);
+    let config = valid(check(&bridge()));
+    assert_eq!(config.routes[0].route.delivery.to_string(), "at-least-once");
+}
+
+#[test]
+fn assignment_in_the_help_fixes_the_error() {
+    for (line, wrong) in [
+        (AMQP_URL, "protocol = \"amqp\""),
+        (AMQP_URL, "protocol = \"AMQP 0-9-1\""),
+        (MQTT_URL, "protocol = \"mqtt5\""),
+        (MQTT_URL, "protocol = \"mqtts\""),
+        (MQTT_URL, "connect_timeout = 30"),
+        (MQTT_URL, "connect_timeout = \"5000\""),
+        (MQTT_URL, "connect_timeout = \"2h\""),
+        (MQTT_URL, "required = \"yes\""),
+        (MQTT_URL, "mqtt.version = 5"),
+        (MQTT_URL, "mqtt.client_id = 7"),
+        (ROUTE, "max_message_bytes = 1048576"),
+        (ROUTE, "max_message_bytes = \"8M\""),
+        (ROUTE, "in_flight = 0"),
+        (ROUTE, "max_in_flight = \"10\""),
+        (ROUTE, "buffer = 1000"),
+        (ROUTE, "rate_limit = 100"),
+        (ROUTE, "where = \"temp > 30\""),
+        (ROUTE, "enabled = 1"),
+    ] {
+        let (text, error) = mistake(line, &format!("{line}\n{wrong}"));
+        let advised = error.help.split('`').find(|part| part.contains(" = "));
+        let advised = advised.unwrap_or_else(|| panic!("{wrong}: {}", error.help));
+        let parent = wrong.split(' ').next().and_then(|key| key.rsplit_once('.'));
+        let parent = parent
+            .map(|(parent, _)| format!("{parent}."))
+            .unwrap_or_default();
+        let fixed = check(&text.replace(wrong, &format!("{parent}{advised}")));
+        assert!(
+            fixed.is_ok(),
+            "{wrong}, {advised}: {}",
+            diagnostics(fixed).to_text(false)
+        );
+    }
+}
+
+#[test]
+fn help_names_what_was_meant() {
+    let with = |line: &str, added: &str| mistake(line, &format!("{line}\n{added}")).1;
+    for (error, expected) in [
+        (
+            with(AMQP_URL, "protocol = 'amqp'"),
+            "\"amqp091\"` for AMQP 0-9-1, or `protocol = \"amqp10\"",
+        ),
+        (
+            with(MQTT_URL, "client_id = 'a'"),
+            "move it to `mqtt = { ... }` in the `[[broker]]`",
+        ),
+        (
+            with(MQTT_URL, "mqtt.username = 'a'"),
+            "move it to the `[[broker]]` table itself",
+        ),
+        (with(MQTT_URL, "port = 1883"), "part of `url`"),
+        (with(AMQP_URL, "client_id = 'a'"), "applies only to mqtt"),
+        (
+            with(ROUTE, "data_dir = 'a'"),
+            "move it to the table `[gateway]`",
+        ),
+        (with(ROUTE, "qos = 1"), "move it to `from = { ... }`"),
+        (
+            with(ROUTE, "delivery = 'at_least_once'"),
+            "did you mean \"at-least-once\"?",
+        ),
+        (
+            mistake(
+                "\"readings\" }",
+                "\"readings\", delivery = 'at-least-once' }",
+            )
+            .1,
+            "the `[[route]]` table itself",
+        ),
+        (
+            mistake("[[broker]]", "data_dir = 'a'\n[[broker]]").1,
+            "move it to the table `[gateway]`",
+        ),
+        (
+            mistake("[[route]]", "[route]").1,
+            "`[[route]]`, with double brackets",
+        ),
+        (
+            mistake("[[route]]", "[[routes]]").1,
+            "did you mean `route`?",
+        ),
+        (
+            mistake("url = \"mqtt", "ulr = \"mqtt").1,
+            "did you mean `url`?",
+        ),
+        (mistake("mqtt://", "mqqt://").1, "did you mean `mqtt://`?"),
+        (mistake("mqtt://", "").1, "`mqtt://`"),
+        (
+            mistake("password_env", "password").1,
+            "`password_env = \"PASSWORD\"`",
+        ),
+        (mistake("amqp://", "amqp://guest:guest@").1, "`username"),
+        (
+            mistake(MQTT_URL, "host = 'plant'\nport = 1883").1,
+            "`url = \"mqtt://plant:1883\"`",
+        ),
+        (with(MQTT_URL, "tls = true"), "the scheme of `url`"),
+        (
+            mistake("mqtt://localhost", "tcp://plant:1883").1,
+            "`url = \"mqtt://plant:1883\"`",
+        ),
+        (
+            with(MQTT_URL, "keepalive = '5s'"),
+            "rename it to `keep_alive`, and move it to `mqtt = ",
+        ),
+        (
+            mistake("\"RABBIT_", "\"$RABBIT_").1,
+            "`password_env = \"RABBIT_PASSWORD\"`",
+        ),
+    ] {
+        assert!(error.help.contains(expected), "{expected}: {error:#?}");
+    }
+}
+
+#[test]
+fn single_brackets_on_two_brokers_are_explained() {
+    let found = diagnostics(check(&bridge().replace("[[broker]]", "[broker]")));
+    assert!(
+        found.entries()[0].help.contains("`[[broker]]`"),
+        "{}",
+        found.to_text(false)
+    );
+}
+
+#[test]
+fn no_diagnostic_shows_a_password() {
+    for (good, bad) in [
+        ("amqp://", "amqp://me:hunter2@"),
+        ("amqp://", "amqp://me:hunter2/x@"),
+        ("amqp://", "me:hunter2@"),
+        (
+            "password_env = \"RABBIT_PASSWORD\"",
+            "password = \"hunter2\"",
+        ),
+        (
+            "password_env = \"RABBIT_PASSWORD\"",
+            "pasword = \"hunter2\"",
+        ),
+        (
+            "password_env = \"RABBIT_PASSWORD\"",
+            "password = [\"hunter2\"]",
+        ),
+        ("password_env = \"RABBIT_PASSWORD\"", "password = hunter2"),
+        ("password_env = \"RABBIT_PASSWORD\"", "password: hunter2"),
+    ] {
+        let found = check(&bridge().replace(good, bad)).expect_err(bad);
+        let shown = found.to_text(false) + &found.to_json();
+        assert!(!shown.contains("hunter2"), "{shown}");
+    }
+}

@@ -1,0 +1,113 @@
+//! The generated reference, JSON Schema and defaults.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use weida_gateway::config::{default_file, json_schema, keys, reference};
+use weida_gateway::registry::adapters;
+
+use super::repository;
+
+const MARKER: &str = "<!-- Generated from the configuration structs. BLESS=1 rewrites it. -->\n";
+
+#[test]
+fn reference_page_is_up_to_date() {
+    let page = repository("docs/configuration.md");
+    let text = std::fs::read_to_string(&page).unwrap();
+    let (head, written) = text.split_once(MARKER).unwrap();
+    let generated = reference(&adapters());
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(&page, format!("{head}{MARKER}{generated}")).unwrap();
+    } else {
+        assert!(
+            written == generated,
+            "docs/configuration.md is outdated: run with BLESS=1"
+        );
+    }
+}
+
+#[test]
+fn every_key_is_described_and_common_keys_come_first() {
+    let keys = keys(&adapters());
+    assert_eq!(
+        [&keys[0].path, &keys[1].path],
+        ["broker.name", "broker.url"]
+    );
+    let is_bare = |about: &str| about.starts_with(" Value:") || about.contains(":  Value:");
+    let bare: Vec<_> = keys.iter().filter(|key| is_bare(&key.about)).collect();
+    assert!(bare.is_empty(), "{bare:#?}");
+}
+
+#[test]
+fn every_default_is_valid_toml_when_uncommented() {
+    let file = default_file(&adapters());
+    assert!(file.parse::<toml::Table>().unwrap().is_empty());
+    let lines: Vec<&str> = file
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.strip_prefix("# "))
+        .collect();
+    assert!(lines.len() > 100 && lines.contains(&"drain_timeout = \"8s\""));
+    for line in lines {
+        assert!(line.parse::<toml::Table>().is_ok(), "{line}");
+    }
+}
+
+#[test]
+fn json_schema_has_the_keys_of_every_protocol() {
+    let schema = json_schema(&adapters());
+    let table = |name: &str| &schema["properties"][name]["items"];
+    assert_eq!(
+        table("broker")["required"],
+        serde_json::json!(["name", "url"])
+    );
+    assert_eq!(table("broker")["additionalProperties"], false);
+    for key in ["password_env", "mqtt", "amqp", "nats", "zmq"] {
+        assert!(table("broker")["properties"][key].is_object(), "{key}");
+    }
+    assert!(table("route")["properties"]["to"]["properties"]["queue"].is_object());
+}
+
+/// Collects the string literals of the sources below `folder`, apart from unit tests.
+fn collect_literals(folder: &Path, literals: &mut BTreeSet<String>) {
+    for entry in std::fs::read_dir(folder)
+        .expect("a source folder")
+        .flatten()
+    {
+        let path = entry.path();
+        if path.is_dir() {
+            collect_literals(&path, literals);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(path).expect("a source file");
+            let code = text
+                .split("#[cfg(test)]\nmod tests {")
+                .next()
+                .unwrap_or_default();
+            literals.extend(code.split('"').map(str::to_owned));
+        }
+    }
+}
+
+#[test]
+fn page_explains_exactly_the_codes_in_use() {
+    let is_code = |text: &&str| {
+        text.len() == 4 && text.starts_with(['E', 'W']) && text[1..].parse::<u16>().is_ok()
+    };
+    let mut literals = BTreeSet::new();
+    collect_literals(&repository("gateway/src"), &mut literals);
+    for adapter in std::fs::read_dir(repository("adapters")).unwrap().flatten() {
+        if adapter.path().is_dir() {
+            collect_literals(&adapter.path().join("src"), &mut literals);
+        }
+    }
+    let used: Vec<&str> = literals
+        .iter()
+        .map(String::as_str)
+        .filter(is_code)
+        .collect();
+    let page = std::fs::read_to_string(repository("docs/configuration.md")).unwrap();
+    let rows = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    assert_eq!(rows.filter(is_code).collect::<Vec<_>>(), used);
+}

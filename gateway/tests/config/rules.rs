@@ -1,0 +1,353 @@
+//! Loop detection, conditions and header changes of routes between real adapters.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::{DropCause, Envelope, GatewayId, Outcome, Refusal, Route, Topic, Via};
+use weida_gateway::topology::route::rules::Rules;
+
+use crate::load_with;
+
+/// Two brokers of each protocol, and a third for MQTT.
+const BROKERS: [(&str, &str); 9] = [
+    ("a", "mqtt"),
+    ("b", "mqtt"),
+    ("c", "mqtt"),
+    ("nats", "nats"),
+    ("nats2", "nats"),
+    ("rabbit", "amqp091"),
+    ("rabbit2", "amqp091"),
+    ("bus", "amqp10"),
+    ("bus2", "amqp10"),
+];
+
+/// The rules of a gateway's routes.
+struct Gateway(Vec<(Route, Rules)>);
+
+impl Gateway {
+    /// Takes the name, `from`, `to` and further keys of each route.
+    fn new(routes: &[[&str; 4]]) -> Self {
+        Self::with_id(1, routes)
+    }
+
+    fn with_id(id: u8, routes: &[[&str; 4]]) -> Self {
+        let mut text = "[gateway]\ndata_dir = 'data'\n".to_owned();
+        for (port, (name, protocol)) in (1000..).zip(BROKERS) {
+            let url = format!("{}://localhost:{port}", &protocol[..4]);
+            writeln!(text, "[[broker]]\nname = '{name}'\nprotocol = '{protocol}'").unwrap();
+            writeln!(text, "url = '{url}'").unwrap();
+            if protocol == "mqtt" {
+                text.push_str("mqtt = { version = '5' }\n");
+            }
+        }
+        for [name, from, to, keys] in routes {
+            writeln!(text, "[[route]]\nname = '{name}'\nallow_cycle = true").unwrap();
+            writeln!(text, "from = {{ {from} }}\nto = {{ {to} }}\n{keys}").unwrap();
+        }
+        let loaded = load_with(&text, &[]);
+        let (config, _) = loaded.unwrap_or_else(|report| panic!("{}", report.to_text(false)));
+        let rules = |route| Rules::new(route, &config.routes, GatewayId([id; 8]), Arc::default());
+        let routes = config.routes.iter();
+        Self(
+            routes
+                .map(|config| (config.route.clone(), rules(config)))
+                .collect(),
+        )
+    }
+
+    fn route(&self, name: &str) -> &(Route, Rules) {
+        self.0
+            .iter()
+            .find(|(route, _)| route.id.as_str() == name)
+            .unwrap()
+    }
+
+    /// Returns a message as the source of `route` receives it.
+    fn receive(&self, route: &str, topic: &str, via: &Via) -> Envelope {
+        let topic = Topic::new(self.route(route).0.source_syntax, topic);
+        let mut envelope = Envelope::new(topic, Bytes::from_static(b"21.5"), Instant::now());
+        envelope.via = via.clone();
+        envelope
+    }
+
+    fn apply(&self, route: &str, envelope: &mut Envelope) -> Result<(), Outcome> {
+        let applied = self.route(route).1.apply(envelope, Instant::now());
+        applied.map_err(|(outcome, _)| outcome)
+    }
+
+    /// Passes a message through a route and returns its marks.
+    fn pass(&self, route: &str, topic: &str, via: &Via) -> Result<Via, Outcome> {
+        let mut envelope = self.receive(route, topic, via);
+        self.apply(route, &mut envelope).map(|()| envelope.via)
+    }
+
+    fn publish(&self, route: &str, topic: &str) -> Via {
+        self.pass(route, topic, &Via::new()).unwrap()
+    }
+
+    fn publish_to_exchange(&self, route: &str, exchange: &str, key: &str) -> Via {
+        let mut envelope = self.receive(route, key, &Via::new());
+        envelope.meta.push("amqp.exchange", exchange).unwrap();
+        self.apply(route, &mut envelope).unwrap();
+        envelope.via
+    }
+
+    fn filters(&self, route: &str, topic: &str, via: &Via) -> bool {
+        match self.pass(route, topic, via) {
+            Ok(_) => false,
+            Err(Outcome::Filtered) => true,
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+}
+
+const A_TO_B: [&str; 4] = ["ab", "broker = 'a', filter = '#'", "broker = 'b'", ""];
+const B_TO_A: [&str; 4] = ["ba", "broker = 'b', filter = '#'", "broker = 'a'", ""];
+const B_TO_C: [&str; 4] = ["bc", "broker = 'b', filter = '#'", "broker = 'c'", ""];
+
+const fn with_keys(mut route: [&'static str; 4], keys: &'static str) -> [&'static str; 4] {
+    route[3] = keys;
+    route
+}
+
+#[test]
+fn two_routes_of_one_gateway_are_a_pipeline() {
+    let gateway = Gateway::new(&[A_TO_B, B_TO_C]);
+    let via = gateway.publish("ab", "plant/7");
+    assert_eq!(gateway.pass("bc", "plant/7", &via).unwrap().len(), 2);
+}
+
+#[test]
+fn entering_a_route_twice_is_filtered_under_any_topic() {
+    let gateway = Gateway::new(&[A_TO_B]);
+    let via = gateway.publish("ab", "plant/7");
+    assert!(gateway.filters("ab", "plant/7", &via));
+    assert!(gateway.filters("ab", "copy/plant/7", &via));
+    assert!(!Gateway::with_id(2, &[A_TO_B]).filters("ab", "plant/7", &via));
+}
+
+#[test]
+fn exceeding_the_hop_limit_is_rejected() {
+    let gateway = Gateway::new(&[A_TO_B]);
+    let hops = |count| Via::claimed((0..count).map(|hop| GatewayId([hop; 8])));
+    assert!(gateway.pass("ab", "x", &hops(8)).is_ok());
+    let rejected = gateway.pass("ab", "x", &hops(9));
+    assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)));
+}
+
+#[test]
+fn two_way_bridge_filters_its_echo_but_not_an_answer_with_copied_headers() {
+    let gateway = Gateway::new(&[A_TO_B, B_TO_A]);
+    let via = gateway.publish("ab", "jobs/1");
+    assert!(gateway.filters("ba", "jobs/1", &via));
+    let answer = gateway.pass("ba", "results/1", &via).unwrap();
+    assert!(gateway.filters("ab", "results/1", &answer));
+}
+
+#[test]
+fn bridge_with_prefixes_filters_its_echo() {
+    let (local, site) = (
+        "broker = 'a', filter = 'local/#'",
+        "broker = 'b', filter = 'site/#'",
+    );
+    let gateway = Gateway::new(&[
+        ["out", local, "broker = 'b', topic = 'site/{rest}'", ""],
+        ["in", site, "broker = 'a', topic = 'local/{rest}'", ""],
+    ]);
+    let via = gateway.publish("out", "local/v1.0/temp");
+    assert!(gateway.filters("in", "site/v1.0/temp", &via));
+    assert!(!gateway.filters("in", "site/answer", &via));
+}
+
+#[test]
+fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
+    let gateway = Gateway::new(&[
+        ["ab", A_TO_B[1], "broker = 'b', topic = 'a/{topic}'", ""],
+        ["ba", B_TO_A[1], "broker = 'a', topic = 'b/{topic}'", ""],
+    ]);
+    assert!(gateway.filters("ba", "a/x", &gateway.publish("ab", "x")));
+    assert!(!gateway.filters("ba", "results/1", &gateway.publish("ab", "x")));
+}
+
+#[test]
+fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
+    let gateway = Gateway::new(&[
+        ["ab", "broker = 'a', filter = 'raw/#'", "broker = 'b'", ""],
+        ["ba", B_TO_A[1], "broker = 'a', topic = 'done/{topic}'", ""],
+    ]);
+    assert!(!gateway.filters("ba", "raw/1", &gateway.publish("ab", "raw/1")));
+}
+
+#[test]
+fn echo_through_another_gateway_is_filtered() {
+    let c_to_a = ["ca", "broker = 'c', filter = '#'", "broker = 'a'", ""];
+    let (site, hub) = (
+        Gateway::new(&[A_TO_B, c_to_a]),
+        Gateway::with_id(2, &[B_TO_C]),
+    );
+    let via = hub.pass("bc", "x", &site.publish("ab", "x")).unwrap();
+    assert!(site.filters("ca", "x", &via));
+}
+
+#[test]
+fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
+    let (nats, to_nats) = (
+        "broker = 'nats', subject = '>', allow_system = true",
+        "broker = 'nats'",
+    );
+    let mut routes = vec![
+        A_TO_B,
+        B_TO_A,
+        ["bn", B_TO_A[1], to_nats, ""],
+        ["nb", nats, "broker = 'b'", ""],
+    ];
+    let chain = Gateway::new(&routes);
+    assert!(!chain.filters("bn", "v1.0/x", &chain.publish("ab", "v1.0/x")));
+
+    routes.extend([
+        ["an", A_TO_B[1], to_nats, ""],
+        ["na", nats, "broker = 'a'", ""],
+    ]);
+    let mesh = Gateway::new(&routes);
+    let (at_b, at_nats) = (mesh.publish("ab", "v1.0/x"), mesh.publish("an", "v1.0/x"));
+    assert!(mesh.filters("bn", "v1.0/x", &at_b));
+    assert!(mesh.filters("nb", "v1%2E0.x", &at_nats));
+    assert!(mesh.filters("na", "v1%2E0.x", &at_nats));
+    assert!(!mesh.filters("bn", "answer", &at_b));
+}
+
+#[test]
+fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
+    let (near, far) = (
+        "broker = 'rabbit', queue = 'q'",
+        "broker = 'rabbit2', queue = 'q'",
+    );
+    let to_results = "broker = 'rabbit', exchange = '', routing_key = 'results'";
+    let gateway = Gateway::new(&[
+        ["out", near, "broker = 'rabbit2', exchange = 'events'", ""],
+        ["back", far, "broker = 'rabbit', exchange = 'events'", ""],
+        [
+            "archive",
+            far,
+            "broker = 'rabbit', exchange = 'archive'",
+            "",
+        ],
+        ["results", far, to_results, ""],
+    ]);
+    let via = gateway.publish_to_exchange("out", "events", "job.1");
+    assert!(gateway.filters("back", "job.1", &via));
+    assert!(!gateway.filters("back", "result.1", &via));
+    assert!(!gateway.filters("archive", "job.1", &via));
+    assert!(!gateway.filters("results", "job.1", &via));
+}
+
+#[test]
+fn amqp10_echo_needs_the_same_address() {
+    let (jobs, far) = (
+        "broker = 'bus', address = '/jobs'",
+        "broker = 'bus2', address = '/far'",
+    );
+    let gateway = Gateway::new(&[
+        ["out", jobs, far, ""],
+        ["back", far, jobs, ""],
+        ["results", far, "broker = 'bus', address = '/results'", ""],
+    ]);
+    let via = gateway.publish("out", "");
+    assert!(gateway.filters("back", "", &via));
+    assert!(!gateway.filters("results", "", &via));
+}
+
+#[test]
+fn stream_echo_needs_the_same_stream_or_subject() {
+    let stream = "broker = 'nats', stream = 'IN', consumer = 'gateway'";
+    let far = "broker = 'nats2', subject = '>', allow_system = true";
+    let gateway = Gateway::new(&[
+        ["out", stream, "broker = 'nats2'", ""],
+        ["same", far, "broker = 'nats', expect_stream = 'IN'", ""],
+        ["other", far, "broker = 'nats', expect_stream = 'OUT'", ""],
+        ["subject", far, "broker = 'nats'", ""],
+        [
+            "renamed",
+            far,
+            "broker = 'nats', subject = 'done.{topic}'",
+            "",
+        ],
+    ]);
+    let via = gateway.publish("out", "orders.1");
+    let routes = ["same", "other", "subject", "renamed"];
+    let filtered = routes.map(|route| gateway.filters(route, "orders.1", &via));
+    assert_eq!(filtered, [true, false, true, false]);
+}
+
+#[test]
+fn dead_letter_that_is_moved_back_is_a_new_attempt() {
+    let keys = "dead_letter = { to = { broker = 'c', topic = 'dead/{topic}' } }";
+    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
+    assert!(!gateway.filters("ab", "x", &letter.unwrap()));
+}
+
+#[test]
+fn route_does_not_read_its_own_dead_letters() {
+    let keys = "dead_letter = { to = { broker = 'a', topic = 'dead/{topic}' } }";
+    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    for via in [gateway.publish("ab", "x"), Via::new()] {
+        let letter = gateway.pass("ab.dead", "x", &via).unwrap();
+        assert!(gateway.filters("ab", "dead/x", &letter));
+    }
+}
+
+#[test]
+fn rejected_message_is_transformed_for_its_replay() {
+    let keys = "key = '{meta.id}'\nmax_message_bytes = '1B'
+        set = { content_type = 'new', drop_meta = ['id'], meta = { site = '7' } }";
+    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    envelope.meta.push("id", "42").unwrap();
+    assert!(gateway.apply("ab", &mut envelope).is_err());
+    assert_eq!(envelope.content_type.as_deref(), Some("new"));
+    assert_eq!(envelope.ordering_key.as_deref(), Some(&b"42"[..]));
+    assert_eq!(envelope.meta.iter().collect::<Vec<_>>(), [("site", "7")]);
+}
+
+#[test]
+fn where_filters_before_the_size_limit_rejects() {
+    let keys = "where = [{ max_payload = '8B' }]\nmax_message_bytes = '4B'";
+    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let outcomes = [4, 5, 9].map(|size| {
+        let mut envelope = gateway.receive("ab", "x", &Via::new());
+        envelope.payload = vec![0; size].into();
+        gateway.apply("ab", &mut envelope)
+    });
+    let too_large = Outcome::Refused(Refusal::TooLarge);
+    assert_eq!(outcomes, [Ok(()), Err(too_large), Err(Outcome::Filtered)]);
+}
+
+#[test]
+fn expired_message_is_not_queued() {
+    let gateway = Gateway::new(&[A_TO_B]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    envelope.expires_at = Some(envelope.received_at + Duration::from_secs(1));
+    let later = envelope.received_at + Duration::from_secs(2);
+    let rejected = gateway
+        .route("ab")
+        .1
+        .apply(&mut envelope, later)
+        .unwrap_err();
+    assert_eq!(rejected.0, Outcome::Expired);
+}
+
+#[test]
+fn ordering_key_is_read_from_the_source_topic() {
+    let (from, to) = (
+        "broker = 'a', filter = 'plant/+/#'",
+        "broker = 'b', topic = 'all'",
+    );
+    let gateway = Gateway::new(&[["ab", from, to, "key = '{1}'"]]);
+    let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
+    gateway.apply("ab", &mut envelope).unwrap();
+    assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));
+}

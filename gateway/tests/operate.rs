@@ -1,0 +1,239 @@
+//! The commands that talk to a running gateway, run as an operator would run them.
+
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::TempDir;
+use weida_testkit::{eventually, free_address};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+/// A route that dead-letters every message, because nothing subscribes to its destination.
+const ROUTE: &str = r#"
+[[route]]
+name = "up"
+from = { listener = "devices", topic = "plant/#" }
+to = { listener = "devices", topic = "site/{topic}" }
+on_unroutable = "dead-letter"
+"#;
+
+struct Gateway {
+    folder: TempDir,
+    admin: SocketAddr,
+    listener: SocketAddr,
+    process: Option<Child>,
+}
+
+impl Gateway {
+    async fn start(tables: &str) -> Self {
+        let mut gateway = Self {
+            folder: tempfile::tempdir().unwrap(),
+            admin: free_address(),
+            listener: free_address(),
+            process: None,
+        };
+        gateway.configure(tables);
+        gateway.restart().await;
+        gateway
+    }
+
+    fn configure(&self, tables: &str) {
+        let Self {
+            admin, listener, ..
+        } = self;
+        let text = format!(
+            r##"
+[gateway]
+data_dir = "data"
+[admin]
+bind = "{admin}"
+token_env = "TOKEN"
+[[listener]]
+name = "devices"
+protocol = "mqtt"
+bind = "{listener}"
+auth = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
+publish = ["#"]
+subscribe = ["#"]
+{tables}"##
+        );
+        std::fs::write(self.folder.path().join("gateway.toml"), text).unwrap();
+    }
+
+    async fn restart(&mut self) {
+        self.kill();
+        let process = self.command("run").stderr(Stdio::null()).spawn();
+        self.process = Some(process.unwrap());
+        assert!(eventually(|| self.run("status --ready").0 == 0, TIMEOUT).await);
+    }
+
+    fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_weida-gateway"));
+        command
+            .args(["-c", "gateway.toml"])
+            .args(arguments.split(' '))
+            .current_dir(self.folder.path())
+            .env_clear()
+            .env("TOKEN", TOKEN);
+        command
+    }
+
+    /// Returns the exit code of a command, and its stdout followed by its stderr.
+    fn run(&self, arguments: &str) -> (i32, String) {
+        let output = self.command(arguments).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat());
+        (output.status.code().unwrap(), text.unwrap())
+    }
+
+    #[track_caller]
+    fn expect(&self, arguments: &str, code: i32, phrase: &str) {
+        let (actual, text) = self.run(arguments);
+        assert!(actual == code && text.contains(phrase), "{actual}: {text}");
+    }
+
+    fn json(&self, arguments: &str) -> Value {
+        let (_, text) = self.run(arguments);
+        serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"))
+    }
+
+    /// Connects an MQTT 3.1.1 client with the ID `sensor`.
+    fn connect(&self) -> TcpStream {
+        let mut client = TcpStream::connect(self.listener).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        exchange(
+            &mut client,
+            b"\x10\x12\x00\x04MQTT\x04\x02\x00\x3c\x00\x06sensor",
+            [0x20, 2, 0, 0],
+        );
+        client
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn exchange(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
+    client.write_all(packet).unwrap();
+    let mut response = [0; 4];
+    client.read_exact(&mut response).unwrap();
+    assert_eq!(response, expected);
+}
+
+#[tokio::test]
+async fn reload_prints_the_changes_or_the_errors() {
+    let gateway = Gateway::start("").await;
+    gateway.expect("reload", 0, "no changes; configuration 1 remains active");
+    gateway.configure(ROUTE);
+    gateway.expect("reload", 0, "route.up.from.topic: set to \"plant/#\"");
+    gateway.configure(&format!("{ROUTE}max_in_flihgt = 4"));
+    let (code, text) = gateway.run("reload");
+    assert_eq!(code, 3, "{text}");
+    for phrase in [
+        "gateway.toml:22:1: error[E003]",
+        "`max_in_flight`",
+        "remains active",
+    ] {
+        assert!(text.contains(phrase), "{text}");
+    }
+    gateway.expect("routes list", 0, "up idle");
+}
+
+#[tokio::test]
+async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
+    let gateway = Gateway::start(ROUTE).await;
+    let definition = &gateway.json("routes show up")["definition"];
+    assert_eq!(definition["from"]["topic"], "plant/#");
+    assert_eq!(definition["to"]["topic"], "site/{topic}");
+    assert_eq!(definition["on_unroutable"], "dead-letter");
+    gateway.configure(&format!("{ROUTE}enabled = false"));
+    gateway.expect("reload", 0, "route.up.enabled");
+    gateway.expect("routes list", 0, "up disabled");
+    gateway.expect("routes pause up", 1, "route is disabled");
+}
+
+#[tokio::test]
+async fn sessions_lists_and_disconnects_clients() {
+    let gateway = Gateway::start("").await;
+    gateway.expect("sessions", 0, "no sessions");
+    let mut client = gateway.connect();
+    gateway.expect("sessions --listener devices", 0, "sensor     anonymous");
+    gateway.expect("sessions --listener device", 1, "unknown listener");
+    let session = &gateway.json("sessions --format json")["sessions"][0];
+    assert_eq!(session["protocol"], "mqtt");
+    gateway.expect(
+        &format!("sessions end {}", session["number"]),
+        0,
+        "disconnected",
+    );
+    assert_eq!(client.read(&mut [0]).unwrap(), 0);
+    gateway.expect("sessions end 1", 1, "unknown session");
+}
+
+#[tokio::test]
+async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
+    let mut gateway = Gateway::start(ROUTE).await;
+    exchange(
+        &mut gateway.connect(),
+        b"\x32\x0c\x00\x07plant/a\x00\x01x",
+        [0x40, 2, 0, 1],
+    );
+    gateway.restart().await;
+    gateway.expect("status", 0, "dead lettered 0");
+    gateway.expect("status", 0, "stored dead letters 1");
+    gateway.expect(
+        "routes dead discard other --id up.0",
+        2,
+        "belongs to the route \"up\"",
+    );
+    gateway.expect("routes dead discard up --id up.0", 0, "1 message discarded");
+}
+
+#[tokio::test]
+async fn probes_and_metrics_need_no_token() {
+    let gateway = Gateway::start("").await;
+    for (path, status) in [
+        ("/metrics", 200),
+        ("/livez", 200),
+        ("/readyz", 200),
+        ("/api/v1/status", 401),
+    ] {
+        let mut stream = TcpStream::connect(gateway.admin).unwrap();
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"
+        )
+        .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{path}: {response}"
+        );
+    }
+    let url = format!("--url http://{}", gateway.admin);
+    gateway.expect(&format!("sessions {url}"), 1, "token required");
+    std::fs::write(gateway.folder.path().join("token"), TOKEN).unwrap();
+    gateway.expect(
+        &format!("sessions {url} --token-file token"),
+        0,
+        "no sessions",
+    );
+}
