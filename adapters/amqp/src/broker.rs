@@ -13,10 +13,11 @@ use weida_bridge::adapter::{
     SourceCaps,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
-use weida_bridge::{Adapter, Component, Level, NamedLoss, SessionRef};
+use weida_bridge::{Adapter, Component, Level, NamedLoss, SessionRef, report};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
 
 use crate::AMQP;
+use crate::amqp10::client::Mechanism;
 use crate::metrics::BrokerMetrics;
 
 /// The URLs of both protocol versions: `amqp://HOST[:5672][/VHOST]` and `amqps://HOST[:5671]`.
@@ -36,6 +37,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
 const BAD_LOGIN: &str = "the broker rejected the credentials";
 const BAD_VHOST: &str = "the broker denied access to the virtual host";
+const CONSUMERS_UNKNOWN: &str = "a broker does not report what its consumers do";
+const DURABILITY_UNKNOWN: &str = "the gateway cannot see whether the broker's queues are durable; \
+                                  if they are, set `sink_durability = \"stored\"` in `to`";
 
 /// A checked `[[broker]]` table. `O` is the `amqp` table of the protocol version.
 #[derive(Debug, Clone)]
@@ -52,13 +56,10 @@ pub struct Broker<O> {
     pub amqp: O,
 }
 
-impl<O> Broker<O> {
+impl<O: Default> Broker<O> {
     /// Creates a broker with default settings.
     #[must_use]
-    pub fn new(name: &str, url: BrokerUrl) -> Self
-    where
-        O: Default,
-    {
+    pub fn new(name: &str, url: BrokerUrl) -> Self {
         Self {
             name: name.into(),
             urls: vec![url],
@@ -202,48 +203,37 @@ fn read_password(path: &Path) -> io::Result<Secret> {
     Ok(Secret::new(line.strip_suffix('\r').unwrap_or(line)))
 }
 
-/// What a SASL mechanism sends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Proof {
-    Password,
-    Certificate,
-    Nothing,
-}
-
 /// Checks the addresses, the TLS files and the login of a broker.
-pub(crate) fn check(common: &BrokerConfig, proof: Proof, section: &Section, out: &mut Diagnostics) {
-    let urls = weida_net::check::broker(&URLS, common, proof == Proof::Password, section, out);
+pub(crate) fn check(
+    common: &BrokerConfig,
+    sasl: Mechanism,
+    section: &Section,
+    out: &mut Diagnostics,
+) {
+    let urls = weida_net::check::broker(&URLS, common, sasl == Mechanism::Plain, section, out);
     section.reject(&["tls.alpn"], "an AMQP broker", out);
-    let mut tls = common.tls.iter();
-    if proof == Proof::Certificate
-        && (!tls.any(|tls| tls.cert_file.is_some()) || urls.iter().any(|url| !url.tls))
-    {
-        out.error(
-            "E028",
-            section.value("amqp.mechanism"),
-            "`EXTERNAL` logs in with a client certificate, but the connection has none",
-            "start `url` with amqps://, and set `tls.cert_file` and `tls.key_file`",
-        );
+    let has_certificate = common.tls.iter().any(|tls| tls.cert_file.is_some());
+    if sasl == Mechanism::External && (!has_certificate || urls.iter().any(|url| !url.tls)) {
+        report!(out, error "E028" at section.value("amqp.mechanism"),
+            "`EXTERNAL` logs in with a client certificate, but the connection has none";
+            help: "start `url` with amqps://, and set `tls.cert_file` and `tls.key_file`");
     }
-    match (proof, &common.username, section.has("password")) {
-        (Proof::Password, Some(user), false) => out.error(
-            "E009",
-            section.value("username"),
-            format!("user `{user}` has no password"),
-            "add `password_env = \"VARIABLE\"` or `password_file = \"PATH\"` to this broker",
-        ),
-        (Proof::Certificate, _, true) => out.warning(
-            "W015",
-            section.value("amqp.mechanism"),
-            "the password has no effect, because `EXTERNAL` logs in with the certificate",
-            "remove the password",
-        ),
-        (Proof::Nothing, None, true) | (Proof::Nothing, Some(_), _) => out.warning(
-            "W015",
-            section.key("amqp.mechanism"),
-            "the login has no effect, because the gateway connects as `ANONYMOUS`",
-            "set both `username` and a password, and leave out `amqp.mechanism`",
-        ),
+    match (sasl, &common.username, section.has("password")) {
+        (Mechanism::Plain, Some(user), false) => {
+            report!(out, error "E009" at section.value("username"), "user `{user}` has no password";
+                help: "add `password_env = \"VARIABLE\"` or `password_file = \"PATH\"` to this \
+                       broker");
+        }
+        (Mechanism::External, _, true) => {
+            report!(out, warning "W015" at section.value("amqp.mechanism"),
+                "the password has no effect, because `EXTERNAL` logs in with the certificate";
+                help: "remove the password");
+        }
+        (Mechanism::Anonymous, None, true) | (Mechanism::Anonymous, Some(_), _) => {
+            report!(out, warning "W015" at section.key("amqp.mechanism"),
+                "the login has no effect, because the gateway connects as `ANONYMOUS`";
+                help: "set both `username` and a password, and leave out `amqp.mechanism`");
+        }
         _ => {}
     }
 }
@@ -273,15 +263,8 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
 /// Describes a sink at `broker`. `stores` is whether a confirmed message is on stable storage.
 pub(crate) fn sink_caps(broker: &str, stores: bool) -> SinkCaps {
     let max_ack = match stores {
-        true => (
-            Level::Stored,
-            "a broker does not report what its consumers do",
-        ),
-        false => (
-            Level::Accepted,
-            "the gateway cannot see whether the broker's queues are durable; if they are, set \
-             `sink_durability = \"stored\"` in `to`",
-        ),
+        true => (Level::Stored, CONSUMERS_UNKNOWN),
+        false => (Level::Accepted, DURABILITY_UNKNOWN),
     };
     SinkCaps {
         confirms: max_ack.0,
@@ -296,10 +279,8 @@ pub(crate) fn sink_caps(broker: &str, stores: bool) -> SinkCaps {
 
 /// Describes what a sink loses by sending messages that the broker does not write to disk.
 pub(crate) fn transient_loss() -> NamedLoss {
-    NamedLoss::new(
-        "transient",
-        "a restart of the broker loses the messages in its queues",
-    )
+    let detail = "a restart of the broker loses the messages in its queues";
+    NamedLoss::new("transient", detail)
 }
 
 /// The handle to a running broker client. Any change restarts it.

@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use weida_bridge::DeliveryClass;
 use weida_bridge::adapter::RouteSpec;
 use weida_bridge::config::{Diagnostics, Section};
+use weida_bridge::{DeliveryClass, report};
 
 /// Reports each string at `key` whose length in bytes is outside `bounds`.
 pub(crate) fn length(
@@ -27,11 +27,8 @@ pub(crate) fn length(
 pub(crate) fn request_is_sent_once(spec: &RouteSpec, out: &mut Diagnostics) {
     let route = &spec.route;
     if route.is_request && !spec.sink.ack_only && route.delivery == DeliveryClass::AtLeastOnce {
-        out.error(
-            "E038",
-            spec.section.key("idempotent"),
-            "requests to an AMQP broker are not retried",
-            "remove `idempotent` and `delivery` from this route",
-        );
+        report!(out, error "E038" at spec.section.key("idempotent"),
+            "requests to an AMQP broker are not retried";
+            help: "remove `idempotent` and `delivery` from this route");
     }
 }

@@ -7,11 +7,11 @@ use std::future::ready;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use weida_core::Fingerprint;
 
 use crate::BoxFuture;
-use crate::config::{Count, FilePath, GIB, Parsed, Section, Size};
+use crate::config::{Count, FilePath, GIB, Parsed, Section, Size, invalid};
 
 /// `[[acl]]`: what some principals may do. The first rule that matches a client decides, and
 /// everything else is denied.
@@ -52,26 +52,23 @@ pub struct AclRule {
 }
 
 /// Reads `acl.principals`, whose errors have a code of their own.
-fn principals<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
+fn principals<'de, D: Deserializer<'de>>(
+    list: D,
 ) -> Result<Vec<Parsed<PrincipalPattern>>, D::Error> {
-    struct Item(PrincipalPattern);
+    Ok(Vec::deserialize(list)?.into_iter().map(Parsed).collect())
+}
 
-    impl<'de> Deserialize<'de> for Item {
-        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-            let text = String::deserialize(deserializer)?;
-            text.parse().map(Self).map_err(|error| {
-                let help = match text.contains([':', '*']) || text.is_empty() {
-                    true => error.to_string().replacen("expected", "write", 1),
-                    false => format!("write \"user:{text}\" for the user of this name"),
-                };
-                crate::config::invalid("E050", format!("{text:?} is not a principal"), help)
-            })
-        }
+impl<'de> Deserialize<'de> for PrincipalPattern {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(|error: InvalidPrincipal| {
+            let help = match text.contains([':', '*']) || text.is_empty() {
+                true => error.to_string().replacen("expected", "write", 1),
+                false => format!("write \"user:{text}\" for the user of this name"),
+            };
+            invalid("E050", format!("{text:?} is not a principal"), help)
+        })
     }
-
-    let items = Vec::<Item>::deserialize(deserializer)?;
-    Ok(items.into_iter().map(|item| Parsed(item.0)).collect())
 }
 
 impl AclRule {
@@ -178,12 +175,9 @@ impl FromStr for PrincipalPattern {
         let is_whole_key = class == "curve-key" && name.len() == Z85_LEN;
         let prefix = name.strip_suffix('*').filter(|_| !is_whole_key);
         let (stem, is_prefix) = (prefix.unwrap_or(name), prefix.is_some());
-        let has_len = |len| {
-            if is_prefix {
-                stem.len() < len
-            } else {
-                stem.len() == len
-            }
+        let has_len = |len| match is_prefix {
+            true => stem.len() < len,
+            false => stem.len() == len,
         };
         let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         let is_z85 = |byte: u8| byte.is_ascii_graphic() && !b"\"',;\\_`|~".contains(&byte);
@@ -198,10 +192,8 @@ impl FromStr for PrincipalPattern {
             "curve-key" if has_len(Z85_LEN) && stem.bytes().all(is_z85) => PrincipalKind::CurveKey,
             "peer" if name == "*" => PrincipalKind::Peer,
             "peer" => {
-                stem = name
-                    .parse::<Fingerprint>()
-                    .or(Err(InvalidPrincipal))?
-                    .to_string();
+                let key: Fingerprint = name.parse().or(Err(InvalidPrincipal))?;
+                stem = key.to_string();
                 PrincipalKind::Peer
             }
             "uid" => {

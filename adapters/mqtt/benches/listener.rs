@@ -73,7 +73,12 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
     let config = Config {
         listeners: vec![listener],
         grants: vec![grant],
-        ingress: vec![IngressRoute::new(route, "mqtt", filter)],
+        ingress: vec![IngressRoute {
+            route,
+            listener: "mqtt".into(),
+            filters: vec![filter],
+            qos_cap: 2,
+        }],
         ..Config::default()
     };
     let (server, task) = MqttServer::new(&config, &fabric.context()).await.unwrap();

@@ -31,15 +31,12 @@ const fn sink_exchange(sink: &SinkConfig) -> Exchange {
 
 /// Describes what the sources at listeners and at brokers have in common.
 fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
-    SourceCaps {
-        filters,
-        acks: if qos == 0 {
-            Support::No(QOS_0)
-        } else {
-            Support::Yes
-        },
-        ..SourceCaps::new(&MQTT)
+    let mut caps = SourceCaps::new(&MQTT);
+    caps.filters = filters;
+    if qos == 0 {
+        caps.acks = Support::No(QOS_0);
     }
+    caps
 }
 
 /// Describes what the sinks at listeners and at brokers have in common.

@@ -7,17 +7,21 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error, error_span, field};
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
-    Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Subscriptions,
-    Task,
+    Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
+    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
+    SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
-use weida_bridge::{RouteId, Scope};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{Level, NamedLoss, RouteId, Scope, report};
 
-use crate::bridge::{self, Idle, Work};
+use crate::NATS;
+use crate::bridge::{self, Idle, Work, reserved_subjects};
 use crate::client::{self, Broker, RouteConnector};
+use crate::codec::Subject;
 use crate::config::{
-    BrokerOptions, SinkConfig, SourceConfig, assign_default_consumers, check_sources,
+    BrokerOptions, KvOperation, SinkConfig, SourceConfig, Target, assign_default_consumers,
+    check_sources,
 };
 use crate::metrics::BrokerMetrics;
 
@@ -25,6 +29,10 @@ use crate::metrics::BrokerMetrics;
 const MAX_PAYLOAD: usize = 64 << 20;
 /// The time that connections get to close after `drain_timeout`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The status of a route until its first connection attempt has ended.
+const NOT_CONNECTED: &str = "the broker was not reached yet";
+/// Why a core subject gives no delivery guarantee.
+const NOT_STORED: &str = "core NATS does not store or acknowledge messages";
 
 /// Connects routes to a NATS server or cluster, each over a connection of its own.
 ///
@@ -63,7 +71,10 @@ impl Adapter for NatsAdapter {
     }
 
     fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
-        sink.exchange()
+        match sink.reply.is_some() || (sink.bucket.is_some() && sink.kv == KvOperation::Get) {
+            true => Exchange::Request,
+            false => Exchange::Either,
+        }
     }
 
     fn source_caps(
@@ -71,7 +82,34 @@ impl Adapter for NatsAdapter {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SourceCaps {
-        source.caps(cx, out)
+        let broker = cx.instance();
+        source.check(&broker.options.nats.inbox_prefix, cx.section, out);
+        let mut caps = SourceCaps {
+            filters: source.subject.iter().map(Subject::to_string).collect(),
+            node: GraphNode::Broker(broker.name.to_string()),
+            until_connected: Some(NOT_CONNECTED),
+            ..SourceCaps::new(&NATS)
+        };
+        if source.bucket.is_some() {
+            let reason = Support::No("a bucket watch can skip intermediate values");
+            (caps.acks, caps.redelivers) = (reason, reason);
+            caps.filters = vec![source.watched_keys().to_owned()];
+        } else if source.stream.is_some() {
+            caps.is_queue = true;
+            caps.native_dead_letters = NativeDeadLetters::Yes;
+            caps.dead_letter_overflow = DeadLetterOverflow::Block;
+        } else {
+            (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
+            // The server disconnects a subscriber that stops reading, so bursts need more room.
+            (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
+            let in_group = "across the members of a queue group";
+            caps.unordered = source.queue.is_some().then_some(in_group);
+            caps.losses.push(core_loss());
+        }
+        if caps.filters.is_empty() {
+            caps.filters.push(">".to_owned());
+        }
+        caps
     }
 
     fn sink_caps(
@@ -79,7 +117,40 @@ impl Adapter for NatsAdapter {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        sink.caps(cx, out)
+        let (broker, target) = (cx.instance(), sink.target(cx.scope.is_request));
+        sink.check(&target, cx.section, out);
+        let max_ack = match target {
+            Target::Stream { .. } | Target::Put { .. } if broker.options.nats.sync_always => (
+                Level::Stored,
+                "a stream stores messages, but does not process them",
+            ),
+            Target::Stream { .. } | Target::Put { .. } => (
+                Level::Accepted,
+                "NATS servers sync to disk only periodically, unless they have `sync_interval: \
+                 always` and the broker has `nats = { sync_always = true }`",
+            ),
+            Target::Subject | Target::Ask(_) | Target::Get { .. } => (
+                Level::Receipt,
+                "core NATS only confirms that the server has received a message",
+            ),
+        };
+        let mut caps = SinkCaps {
+            template: sink.subject.clone(),
+            template_key: "subject",
+            reserved: reserved_subjects(&target, &broker.options.nats.inbox_prefix),
+            confirms: max_ack.0,
+            max_ack,
+            ack_only: cx.scope.is_request && !matches!(target, Target::Ask(_) | Target::Get { .. }),
+            node: GraphNode::Broker(broker.name.to_string()),
+            until_connected: Some(NOT_CONNECTED),
+            ..SinkCaps::new(&NATS)
+        };
+        if matches!(target, Target::Subject | Target::Ask(_)) {
+            caps.reliable = Support::No(NOT_STORED);
+            caps.unroutable = Unroutable::Filter;
+            caps.losses.push(core_loss());
+        }
+        caps
     }
 
     fn subscriptions(
@@ -87,7 +158,18 @@ impl Adapter for NatsAdapter {
         caps: &SourceCaps,
         sink: &SinkConfig,
     ) -> Option<Subscriptions> {
-        source.subscriptions(caps, sink)
+        if source.bucket != sink.bucket || sink.kv == KvOperation::Get {
+            return None;
+        }
+        match (&source.stream, &sink.expect_stream) {
+            (Some(read), Some(written)) if read != written => None,
+            // The stream captures whichever core publishes match its subjects.
+            (Some(_), None) if source.subject.is_empty() => Some(Subscriptions {
+                filters: Vec::from_iter(source.stream_subjects.iter().map(Subject::to_string)),
+                may_read_more: true,
+            }),
+            _ => Some(Subscriptions::of(caps)),
+        }
     }
 
     fn receive_same(one: &SourceConfig, other: &SourceConfig) -> bool {
@@ -101,14 +183,9 @@ impl Adapter for NatsAdapter {
             for route in spec.sinks.iter().map(|sink| &sink.spec) {
                 if route.sets_max_message_bytes && route.route.max_message_bytes > MAX_PAYLOAD {
                     let limit = format_size(MAX_PAYLOAD as u64);
-                    let message = format!("NATS servers accept no messages above {limit}");
-                    let help = format!("set `max_message_bytes = \"{limit}\"`");
-                    out.warning(
-                        "W015",
-                        route.section.value("max_message_bytes"),
-                        message,
-                        help,
-                    );
+                    report!(out, warning "W015" at route.section.value("max_message_bytes"),
+                        "NATS servers accept no messages above {limit}";
+                        help: "set `max_message_bytes = \"{limit}\"`");
                 }
             }
         }
@@ -125,15 +202,12 @@ impl Adapter for NatsAdapter {
         let broker = Arc::new(Broker::new(spec.instance())?);
         let mut connections = Vec::new();
         for end in &spec.sources {
-            let (route, work) = (
-                end.spec.route.id.clone(),
-                bridge::source(&cx, &broker, end)?,
-            );
-            connections.push((Some(route), describe_source(&end.config), work));
+            let (route, work) = (&end.spec.route.id, bridge::source(&cx, &broker, end)?);
+            connections.push((Some(route.clone()), describe_source(&end.config), work));
         }
         for end in &spec.sinks {
-            let (route, work) = (end.spec.route.id.clone(), bridge::sink(&cx, &broker, end)?);
-            connections.push((Some(route), describe_sink(&end.config), work));
+            let (route, work) = (&end.spec.route.id, bridge::sink(&cx, &broker, end)?);
+            connections.push((Some(route.clone()), describe_sink(&end.config), work));
         }
         if connections.is_empty() {
             // A broker without routes still reports whether it can be reached.
@@ -148,6 +222,14 @@ impl Adapter for NatsAdapter {
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
         Box::pin(client::probe(spec)).await
+    }
+}
+
+/// Describes what a route from or to a core subject can lose.
+fn core_loss() -> NamedLoss {
+    NamedLoss {
+        name: "N1",
+        detail: "a core NATS subject reaches only its current subscribers".to_owned(),
     }
 }
 
@@ -186,9 +268,8 @@ async fn run(
     }
     if scope.finish().await.panicked > 0 || panicked {
         error!(code = "NAT001", broker = %broker.name, "NATS connector stopped unexpectedly");
-        return Err(ComponentError::new(
-            "the task of a NATS connection panicked",
-        ));
+        let message = "the task of a NATS connection panicked";
+        return Err(ComponentError::new(message));
     }
     Ok(())
 }

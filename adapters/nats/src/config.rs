@@ -12,21 +12,8 @@ pub use self::sink::{KvOperation, ReplyMode, SinkConfig};
 pub use self::source::{Provision, SourceConfig, Start};
 pub(crate) use self::source::{StreamReader, assign_default_consumers, check_sources};
 
-use weida_bridge::NamedLoss;
 use weida_bridge::config::{Diagnostics, Section};
-
-/// The status of a route until its first connection attempt has ended.
-const NOT_CONNECTED: &str = "the broker was not reached yet";
-/// Why a core subject gives no delivery guarantee.
-const NOT_STORED: &str = "core NATS does not store or acknowledge messages";
-
-/// Describes what a route from or to a core subject can lose.
-fn core_loss() -> NamedLoss {
-    NamedLoss {
-        name: "N1",
-        detail: "a core NATS subject reaches only its current subscribers".to_owned(),
-    }
-}
+use weida_bridge::report;
 
 /// Checks the name of a stream, consumer or JetStream domain in `key`.
 fn check_name(key: &str, name: Option<&str>, section: &Section, out: &mut Diagnostics) {
@@ -34,17 +21,15 @@ fn check_name(key: &str, name: Option<&str>, section: &Section, out: &mut Diagno
     if let Some(name) = name
         && (!(1..=255).contains(&name.len()) || name.contains(is_forbidden))
     {
-        let message = format!("{name:?} is not a valid name for `{key}`");
-        let help = "use 1 to 255 bytes without spaces or any of . * > / \\";
-        out.error("E056", section.value(key), message, help);
+        report!(out, error "E056" at section.value(key), "{name:?} is not a valid name for `{key}`";
+            help: "use 1 to 255 bytes without spaces or any of . * > / \\");
     }
 }
 
 fn check_bucket(name: &str, section: &Section, out: &mut Diagnostics) {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_allowed) {
-        let message = format!("{name:?} is not a valid bucket name");
-        let help = "use only letters, digits, - and _";
-        out.error("E056", section.value("bucket"), message, help);
+        report!(out, error "E056" at section.value("bucket"), "{name:?} is not a valid bucket name";
+            help: "use only letters, digits, - and _");
     }
 }

@@ -10,6 +10,7 @@ use weida_bridge::config::{
     BrokerConfig, ClientAuth, ClientTlsConfig, Diagnostics, Location, Section, ServerTlsConfig,
     files,
 };
+use weida_bridge::report;
 
 use crate::expiry::not_after;
 use crate::tls::{parse_pem, provider};
@@ -33,24 +34,23 @@ pub fn broker(
     let (plain, secure) = (syntax.plain_scheme, syntax.tls_scheme);
     if let Some(tls) = &config.tls {
         if urls.first().is_some_and(|url| !url.tls) {
-            let message = format!("`tls` is set, but a {plain}:// URL does not use TLS");
-            let help = format!("start the URL with {secure}://, or remove `tls`");
-            out.error("E044", section.key("tls"), message, help);
+            report!(out, error "E044" at section.key("tls"),
+                "`tls` is set, but a {plain}:// URL does not use TLS";
+                help: "start the URL with {secure}://, or remove `tls`");
         }
         client_tls(tls, &section.section("tls"), out);
     }
     let exposed = urls.iter().find(|url| !url.tls && !url.is_loopback());
     if let Some(url) = exposed.filter(|_| has_password && !config.allow_plaintext_password) {
-        let message = format!("the password would be sent to {} in clear text", url.host);
-        let help =
-            format!("start the URL with {secure}://, or add `allow_plaintext_password = true`");
-        out.error("E023", section.value("url"), message, help);
+        report!(out, error "E023" at section.value("url"),
+            "the password would be sent to {} in clear text", url.host;
+            help: "start the URL with {secure}://, or add `allow_plaintext_password = true`");
     }
     urls
 }
 
 /// Checks the `url` key of `section`, and returns the valid URLs.
-pub fn urls(
+fn urls(
     syntax: &UrlSyntax,
     texts: &[String],
     section: &Section,
@@ -62,21 +62,18 @@ pub fn urls(
         out.error("E044", section.value("url"), "`url` has no address", help);
     }
     let mut urls: Vec<BrokerUrl> = Vec::new();
+    let path = if syntax.has_path { "/VHOST" } else { "" };
+    // A URL may contain a password, so the diagnostic must not quote the line.
+    let key = section.key("url").without_excerpt();
     for text in texts {
         match syntax.parse(text) {
             Ok(url) => urls.push(url),
-            Err(error) => {
-                let path = if syntax.has_path { "/VHOST" } else { "" };
-                let help = match error {
-                    UrlError::Login => "remove the login from the URL, and set `username` and \
-                                        `password_env` or `password_file`"
-                        .to_owned(),
-                    _ => format!("write {plain}://HOST:PORT{path} or {secure}://HOST:PORT{path}"),
-                };
-                // The URL may contain a password, so the report must not quote the line.
-                let location = section.key("url").without_excerpt();
-                out.error("E044", location, format!("invalid `url`: {error}"), help);
-            }
+            Err(error @ UrlError::Login) => report!(out, error "E044" at &key,
+                "invalid `url`: {error}";
+                help: "remove the login from the URL, and set `username` and `password_env` or \
+                       `password_file`"),
+            Err(error) => report!(out, error "E044" at &key, "invalid `url`: {error}";
+                help: "write {plain}://HOST:PORT{path} or {secure}://HOST:PORT{path}"),
         }
     }
     if urls.iter().any(|url| url.tls != urls[0].tls) {
@@ -88,14 +85,13 @@ pub fn urls(
 }
 
 /// Checks the files of a client. `section` is the `tls` table.
-pub fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
+fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
     if let Some(path) = &config.ca_file {
         certificates(path, section.value("ca_file"), out);
     }
     let mut missing = |present: &str, absent: &str, content: &str| {
-        let message = format!("`{present}` is set without `{absent}`");
-        let help = format!("set `{absent}` to the PEM file with the {content}");
-        out.error("E009", section.key(present), message, help);
+        report!(out, error "E009" at section.key(present), "`{present}` is set without `{absent}`";
+            help: "set `{absent}` to the PEM file with the {content}");
     };
     match (&config.cert_file, &config.key_file) {
         (Some(chain), Some(key)) => identity(chain, key, section, out),
@@ -132,7 +128,7 @@ pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
         let location = section.value("client_crl_file");
         if config.client_ca_file.is_none() {
             let message = "`client_crl_file` has no effect without `client_ca_file`";
-            out.error("E028", location.clone(), message, ADD_CA);
+            out.error("E028", &location, message, ADD_CA);
         }
         pem::<CertificateRevocationListDer<'_>>(path, "revocation list", "X509 CRL", location, out);
     }
@@ -141,7 +137,7 @@ pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
 
 fn identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnostics) {
     let key_location = section.value("key_file");
-    files::check_private(key, key_location.clone(), out);
+    files::check_private(key, &key_location, out);
     key_pair(chain, section.value("cert_file"), key, key_location, out);
 }
 
@@ -163,10 +159,8 @@ pub fn certificates(
     };
     let date = humantime::format_rfc3339_seconds(expiry).to_string();
     match expiry.duration_since(SystemTime::now()) {
-        Err(_) => {
-            let message = format!("the certificate in {path} expired on {date:.10}");
-            out.error("E027", location, message, RENEW);
-        }
+        Err(_) => report!(out, error "E027" at location,
+            "the certificate in {path} expired on {date:.10}"; help: "{RENEW}"),
         Ok(left) if left < EXPIRY_WARNING => {
             let days = left.as_secs() / DAY_SECONDS;
             let message = format!("the certificate in {path} expires on {date:.10} ({days} days)");
@@ -194,16 +188,12 @@ pub fn key_pair(
     let (chain, key) = (chain.display(), key.display());
     match CertifiedKey::from_der(certificates, keys.swap_remove(0), &provider()) {
         Ok(_) => {}
-        Err(rustls::Error::InconsistentKeys(_)) => {
-            let message = format!("{key} is not the private key of the certificate in {chain}");
-            let help = "set `key_file` to the key that the certificate was issued for";
-            out.error("E026", key_location, message, help);
-        }
-        Err(error) => {
-            let help = "use an ECDSA (P-256 or P-384), Ed25519 or RSA key in PKCS#8 format";
-            let message = format!("cannot use the key in {key}: {error}");
-            out.error("E025", key_location, message, help);
-        }
+        Err(rustls::Error::InconsistentKeys(_)) => report!(out, error "E026" at key_location,
+            "{key} is not the private key of the certificate in {chain}";
+            help: "set `key_file` to the key that the certificate was issued for"),
+        Err(error) => report!(out, error "E025" at key_location,
+            "cannot use the key in {key}: {error}";
+            help: "use an ECDSA (P-256 or P-384), Ed25519 or RSA key in PKCS#8 format"),
     }
 }
 
@@ -215,7 +205,7 @@ fn pem<T: PemObject>(
     location: Location,
     out: &mut Diagnostics,
 ) -> Option<Vec<T>> {
-    let bytes = files::read(path, location.clone(), out)?;
+    let bytes = files::read(path, &location, out)?;
     let report = |error: &crate::TlsError| {
         let help = format!("use a PEM file that has the line `-----BEGIN {label}-----`");
         out.error("E025", location, error.to_string(), help);

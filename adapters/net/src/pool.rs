@@ -118,6 +118,11 @@ impl ServerPool {
         self.state.send_modify(|state| state.redirect = redirect);
     }
 
+    /// Returns to the configured servers, even after a permanent redirect.
+    pub fn clear_redirect(&self) {
+        self.state.send_modify(|state| state.redirect = None);
+    }
+
     /// Prefers other servers to `url` for two minutes, because it is shutting down.
     pub fn avoid(&self, url: &BrokerUrl) {
         self.state.send_modify(|state| {

@@ -181,7 +181,7 @@ to = { broker = "b" }
 fn admin(token: Option<&str>, metrics_auth: bool) -> config::Admin {
     config::Admin {
         bind: "127.0.0.1:0".parse().unwrap(),
-        token: token.map(|token| Secret::new(token)),
+        token: token.map(Secret::new),
         metrics_auth,
         dashboard: true,
         socket: None,

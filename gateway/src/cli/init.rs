@@ -280,7 +280,7 @@ impl Project {
 
     fn write_file(&self, path: &Path, text: &str, mode: u32) -> Result<(), u8> {
         let create = || {
-            std::fs::create_dir_all(path.parent().unwrap_or(Path::new("")))?;
+            std::fs::create_dir_all(path.parent().unwrap_or_else(|| Path::new("")))?;
             let mut options = std::fs::File::options();
             let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
             file.write_all(text.as_bytes())?;

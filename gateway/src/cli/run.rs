@@ -51,8 +51,8 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
 /// Creates the async runtime.
 pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if config.gateway.worker_threads > 0 {
-        builder.worker_threads(config.gateway.worker_threads);
+    if config.gateway.worker_threads.get() > 0 {
+        builder.worker_threads(config.gateway.worker_threads.get());
     }
     builder.enable_all().build().map_err(|error| {
         terminal::fail_with(format!("failed to start the async runtime: {error}"));

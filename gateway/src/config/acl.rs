@@ -1,10 +1,11 @@
 //! `[[acl]]` and `[[credential]]`.
 
-use weida_bridge::adapter::AnyInstance;
+use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
 use weida_bridge::auth::{AclRule, CredentialFile, PrincipalKind};
 use weida_bridge::config::{Diagnostics, Section, files, legacy};
+use weida_bridge::report;
 
-use super::names::check_reference;
+use super::names::{check_reference, names};
 use super::passwd;
 
 const NAME_THE_LISTENER: &str =
@@ -16,40 +17,37 @@ pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<Credenti
         let credential: CredentialFile = section.parse(out)?;
         let (path, location) = (credential.file.display(), section.value("file"));
         if !credential.file.exists() {
-            let help = format!("run `weida-gateway passwd --file {path} set NAME` to create it");
-            out.error("E013", location, format!("{path} does not exist"), help);
+            report!(out, error "E013" at location, "{path} does not exist";
+                help: "run `weida-gateway passwd --file {path} set NAME` to create it");
         } else if let Some(bytes) = files::read(&credential.file, &location, out) {
             files::check_private(&credential.file, &location, out);
             if let Err(error) = passwd::File::parse(&bytes) {
-                let help =
-                    "delete that line, and add the user with `weida-gateway passwd set NAME`";
-                out.error("E052", location, format!("{path}: {error}"), help);
+                report!(out, error "E052" at location, "{path}: {error}";
+                    help: "delete that line, and add the user with \
+                           `weida-gateway passwd set NAME`");
             }
         }
         Some(credential)
     };
-    root.sections("credential")
-        .iter()
-        .filter_map(credential)
-        .collect()
+    let sections = root.sections("credential");
+    sections.iter().filter_map(credential).collect()
 }
 
 /// Reads `[[acl]]` and checks the rules against the listeners among `instances`.
 pub(super) fn read(
     root: &Section,
     instances: &[AnyInstance],
+    adapters: &[AnyAdapter],
     out: &mut Diagnostics,
 ) -> Vec<AclRule> {
-    let tables = root.sections("listener");
-    let listeners: Vec<&AnyInstance> = instances
-        .iter()
-        .filter(|table| table.listener().is_some())
-        .collect();
+    let (tables, known) = (root.sections("listener"), names(root, "listener"));
+    let mut listeners: Vec<&AnyInstance> = instances.iter().collect();
+    listeners.retain(|instance| instance.listener().is_some());
     let errors = out.error_count();
     let mut rules: Vec<AclRule> = Vec::new();
     for section in root.sections("acl") {
         let section = legacy::upgrade(&section, "acl", None, out);
-        check_reference(&section, "listener", &tables, out);
+        check_reference(&section, "listener", &known, out);
         let before = out.error_count();
         let Some(rule) = section.parse::<AclRule>(out) else {
             continue;
@@ -58,23 +56,26 @@ pub(super) fn read(
         let is_intact = out.error_count() == before;
         let rule = AclRule { section, ..rule };
         if rule.principals.is_empty() {
-            let help = "list the clients, as in `principals = [\"user:alice\"]`";
-            out.error(
-                "E050",
-                rule.section.value("principals"),
-                "`principals` is empty",
-                help,
-            );
+            report!(out, error "E050" at rule.section.value("principals"), "`principals` is empty";
+                help: "list the clients, as in `principals = [\"user:alice\"]`");
+        }
+        if let Some(rate) = rule.rate.filter(|_| is_intact)
+            && rate.messages_per_second.is_none()
+            && rate.bytes_per_second.is_none()
+        {
+            report!(out, warning "W015" at rule.section.key("rate"),
+                "`rate` has no effect without `messages_per_second` or `bytes_per_second`";
+                help: "add one of them, or remove `rate`");
         }
         if tables.is_empty() && rule.listener.is_none() {
-            let message = "this rule has no effect, because ACLs apply only to listeners";
-            out.warning("W015", rule.section.location(), message, "remove it");
+            report!(out, warning "W015" at rule.section.location(),
+                "this rule has no effect, because ACLs apply only to listeners"; help: "remove it");
         }
         let mut own = listeners.clone();
         own.retain(|listener| rule.applies_to(&listener.name));
         // A listener with an error is absent, and may be the one that the rule is meant for.
         if !own.is_empty() && (rule.listener.is_some() || listeners.len() == tables.len()) {
-            check_patterns(&rule, &own, out);
+            check_patterns(&rule, &own, adapters, out);
             check_optional_keys(&rule, &own, out);
             if is_intact {
                 check_principals(&rule, &rules, &own, out);
@@ -85,23 +86,22 @@ pub(super) fn read(
     let is_complete = out.error_count() == errors;
     for AnyInstance { name, section, .. } in listeners.into_iter().filter(|_| is_complete) {
         if !rules.iter().any(|rule| rule.applies_to(name)) {
-            let message =
-                format!("no ACL rule applies to listener `{name}`, so it denies everything");
-            let help = format!(
-                "add an `[[acl]]` with `listener = \"{name}\"`, its `principals`, and where they \
-                 may `publish` or `subscribe`"
-            );
-            out.warning("W012", section.location(), message, help);
+            report!(out, warning "W012" at section.location(),
+                "no ACL rule applies to listener `{name}`, so it denies everything";
+                help: "add an `[[acl]]` with `listener = \"{name}\"`, its `principals`, and where \
+                       they may `publish` or `subscribe`");
         }
     }
     rules
 }
 
-/// Checks that each pattern is valid for at least one of the rule's listeners.
-fn check_patterns(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagnostics) {
-    let is_mixed = listeners
-        .iter()
-        .any(|listener| listener.adapter != listeners[0].adapter);
+/// Checks that each pattern is valid for at least one of the listeners that enforce its key.
+fn check_patterns(
+    rule: &AclRule,
+    listeners: &[&AnyInstance],
+    adapters: &[AnyAdapter],
+    out: &mut Diagnostics,
+) {
     for (key, patterns) in [
         ("publish", &rule.publish[..]),
         ("subscribe", &rule.subscribe),
@@ -110,43 +110,60 @@ fn check_patterns(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagnost
         ("retain", rule.retain.as_deref().unwrap_or_default()),
         ("will", rule.will.as_deref().unwrap_or_default()),
     ] {
+        let mut own: Vec<&AnyAdapter> = listeners.iter().map(|table| &table.adapter).collect();
+        own.retain(|adapter| !matches!(key, "retain" | "will") || adapter.acl_keys.contains(&key));
         for (index, pattern) in patterns.iter().enumerate() {
             let location = rule.section.item(key, index);
-            let check =
-                |listener: &&AnyInstance| (listener.adapter.check_acl_pattern)(pattern).err();
-            let errors: Option<Vec<_>> = listeners.iter().map(check).collect();
-            if is_mixed && key.starts_with("deny_") {
+            let check = |adapter: &&AnyAdapter| (adapter.check_acl_pattern)(pattern).err();
+            let errors: Option<Vec<_>> = own.iter().map(check).collect();
+            if key.starts_with("deny_") && own.iter().any(|adapter| *adapter != own[0]) {
                 // Each protocol matches patterns differently, so one of them would not deny.
                 let message = format!("{pattern:?} cannot be denied for several protocols at once");
                 out.error("E051", location, message, NAME_THE_LISTENER);
             } else if let Some(error) = errors.into_iter().flatten().next() {
-                let help = error
-                    .help
-                    .unwrap_or_else(|| "correct the pattern".to_owned());
+                let help = error.help.as_deref().unwrap_or("correct the pattern");
                 out.error("E051", location, error.message, help);
+            } else if let Some(adapter) = mistyped_for(pattern, &own, adapters) {
+                report!(out, error "E051" at location,
+                    "{pattern:?} is not a valid {} filter, and this rule also applies to a \
+                     listener of that protocol", adapter.title;
+                    help: "{NAME_THE_LISTENER}");
             }
         }
     }
 }
 
+/// Returns the adapter among `own` whose wildcard filters `pattern` may be a typo of, if only
+/// adapters without a pattern syntax accept it. A valid path for peers does not count as a typo.
+fn mistyped_for<'a>(
+    pattern: &str,
+    own: &[&'a AnyAdapter],
+    all: &[AnyAdapter],
+) -> Option<&'a AnyAdapter> {
+    let accepts = |adapter: &AnyAdapter, text: &str| (adapter.check_acl_pattern)(text).is_ok();
+    let has_syntax = |adapter: &AnyAdapter| !(accepts(adapter, "") && accepts(adapter, "#/#"));
+    let has_filters = |adapter: &&AnyAdapter| accepts(adapter, "#") && !accepts(adapter, "#/#");
+    let for_peers = all
+        .iter()
+        .filter(|adapter| adapter.role == RoleKind::Listener && adapter.end_key.is_some());
+    let mut candidates = own.iter().copied().chain(for_peers);
+    let is_valid = candidates.any(|adapter| has_syntax(adapter) && accepts(adapter, pattern));
+    own.iter().copied().find(has_filters).filter(|_| !is_valid)
+}
+
 /// Reports keys that a listener would ignore.
 fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagnostics) {
-    let peer_kinds = [PrincipalKind::Peer, PrincipalKind::Anonymous];
     let admits_anonymous_peers = |listener: &&&AnyInstance| {
         listener.adapter.end_key.is_some() && listener.caps.principals == [PrincipalKind::Anonymous]
     };
+    let mut kinds = rule.principals.iter().map(|principal| principal.kind());
     if rule.rate.is_some()
-        && rule
-            .principals
-            .iter()
-            .any(|principal| peer_kinds.contains(&principal.kind()))
+        && kinds.any(|kind| matches!(kind, PrincipalKind::Peer | PrincipalKind::Anonymous))
         && let Some(listener) = listeners.iter().find(admits_anonymous_peers)
     {
-        let message = format!(
-            "`rate` cannot tell the anonymous peers of `{}` apart",
-            listener.name
-        );
-        out.error("E024", rule.section.key("rate"), message, "remove `rate`");
+        report!(out, error "E024" at rule.section.key("rate"),
+            "`rate` cannot tell the anonymous peers of `{}` apart", listener.name;
+            help: "remove `rate`");
     }
     for key in ["client_id", "rate", "retain", "will", "ordered"] {
         let enforces = |listener: &&&AnyInstance| listener.adapter.acl_keys.contains(&key);
@@ -160,11 +177,9 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
             Some(_) if matches!(key, "client_id" | "rate") => NAME_THE_LISTENER.to_owned(),
             Some(_) => continue,
         };
-        let message = format!(
-            "`{key}` has no effect on {} listener `{}`",
-            listener.adapter.title, listener.name
-        );
-        out.error("E051", rule.section.key(key), message, help);
+        report!(out, error "E051" at rule.section.key(key),
+            "`{key}` has no effect on {} listener `{}`", listener.adapter.title, listener.name;
+            help: "{help}");
     }
 }
 
@@ -176,10 +191,8 @@ fn check_principals(
     out: &mut Diagnostics,
 ) {
     for (index, principal) in rule.principals.iter().enumerate() {
-        let (location, name) = (
-            rule.section.item("principals", index),
-            principal.to_string(),
-        );
+        let location = rule.section.item("principals", index);
+        let name = principal.to_string();
         // `peer:*` beside `anonymous` lets a rule work whether or not peers must identify.
         let is_peer = principal.kind() == PrincipalKind::Peer;
         let admits = |listener: &&&AnyInstance| {
@@ -187,30 +200,20 @@ fn check_principals(
                 || (is_peer && listener.adapter.end_key.is_some())
         };
         let is_shadowed = |listener: &&AnyInstance| {
-            let rules = earlier
+            let covers = |rule: &AclRule| rule.principals.iter().any(|wide| wide.covers(principal));
+            earlier
                 .iter()
-                .filter(|rule| rule.applies_to(&listener.name));
-            rules
-                .flat_map(|rule| &rule.principals)
-                .any(|other| other.covers(principal))
+                .any(|rule| rule.applies_to(&listener.name) && covers(rule))
         };
         if !listeners.iter().any(|listener| admits(&listener)) {
             let names: Vec<&str> = listeners.iter().map(|listener| &*listener.name).collect();
-            let message = format!(
-                "no client of `{}` can log in as {name:?}",
-                names.join("`, `")
-            );
-            let help = format!(
-                "remove it, or use a listener with {}",
-                requirement(principal.kind())
-            );
-            out.warning("W010", location, message, help);
+            report!(out, warning "W010" at location,
+                "no client of `{}` can log in as {name:?}", names.join("`, `");
+                help: "remove it, or use a listener with {}", requirement(principal.kind()));
         } else if listeners.iter().filter(admits).all(is_shadowed) {
-            let message = format!(
-                "this rule never applies to {name:?}, because an earlier rule matches first"
-            );
-            let help = "merge the two rules, or put the more specific one first";
-            out.warning("W016", location, message, help);
+            report!(out, warning "W016" at location,
+                "this rule never applies to {name:?}, because an earlier rule matches first";
+                help: "merge the two rules, or put the more specific one first");
         }
     }
 }

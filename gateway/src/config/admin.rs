@@ -9,6 +9,7 @@ use smart_default::SmartDefault;
 use weida_bridge::config::{
     Bind, ClientAuth, Diagnostics, FilePath, Secret, Section, ServerTlsConfig,
 };
+use weida_bridge::report;
 
 use super::names::warn_unused;
 use super::{Role, tokens};
@@ -135,14 +136,14 @@ pub(super) fn address(section: &Section, out: &mut Diagnostics) -> Option<Socket
 
 fn check_token(token: &Secret, section: &Section, out: &mut Diagnostics) {
     if let Err(line) = tokens(token) {
-        let message = format!("line {line} of the token file is not `ROLE:SHA-256`");
-        let help = "write `view:`, `operate:` or `admin:`, followed by the 64 digits that \
-                    `printf %s TOKEN | sha256sum` prints";
-        out.error("E060", section.key("token"), message, help);
+        report!(out, error "E060" at section.key("token"),
+            "line {line} of the token file is not `ROLE:SHA-256`";
+            help: "write `view:`, `operate:` or `admin:`, followed by the 64 digits that `printf \
+                   %s TOKEN | sha256sum` prints");
     } else if token.expose().len() < MIN_TOKEN_BYTES {
-        let message = format!("the token has fewer than {MIN_TOKEN_BYTES} characters");
-        let help = "use a longer one, such as the output of `openssl rand -hex 32`";
-        out.error("E060", section.key("token"), message, help);
+        report!(out, error "E060" at section.key("token"),
+            "the token has fewer than {MIN_TOKEN_BYTES} characters";
+            help: "use a longer one, such as the output of `openssl rand -hex 32`");
     }
 }
 
@@ -154,13 +155,8 @@ fn tls(table: &AdminTable, section: &Section, out: &mut Diagnostics) -> Option<S
         ("key_file", "private key"),
     ] {
         if !section.has(key) {
-            let help = format!("add `{key}` with the path of the server's {content} in PEM format");
-            out.error(
-                "E009",
-                section.key(key),
-                format!("`{present}` needs `{key}`"),
-                help,
-            );
+            report!(out, error "E009" at section.key(key), "`{present}` needs `{key}`";
+                help: "add `{key}` with the path of the server's {content} in PEM format");
         }
     }
     let tls = ServerTlsConfig {

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::json;
+use weida_bridge::adapter::setup::UrlScheme;
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RoleKind};
 use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{
     AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Reader, Section, legacy, nearest,
     schema,
 };
+use weida_bridge::report;
 
 use super::names::unique_name;
 
@@ -33,10 +36,9 @@ pub(super) struct ListenerHead {
     protocol: Option<String>,
 }
 
-/// The listeners and brokers of a configuration.
+/// The names of the listeners and brokers that the loader treats specially.
 #[derive(Debug, Default)]
-pub(super) struct Instances {
-    pub(super) instances: Vec<AnyInstance>,
+pub(super) struct InstanceNames {
     /// The instances that have an error.
     pub(super) broken: Vec<(RoleKind, Arc<str>)>,
     /// The brokers with `required = true`.
@@ -48,8 +50,8 @@ pub(super) fn read(
     adapters: &[AnyAdapter],
     settings: &GatewaySettings,
     out: &mut Diagnostics,
-) -> Instances {
-    let mut all = Instances::default();
+) -> (Vec<AnyInstance>, InstanceNames) {
+    let (mut instances, mut names) = (Vec::new(), InstanceNames::default());
     for role in [RoleKind::Listener, RoleKind::Broker] {
         let (table, mut taken) = (role.as_str(), HashSet::new());
         for section in root.sections(table) {
@@ -74,19 +76,19 @@ pub(super) fn read(
             if let Some(listener) = instance.listener() {
                 let is_valid = out.error_count() == errors;
                 check_listener(&instance, listener, is_valid, root, out);
-                check_addresses(&instance, &all.instances, out);
+                check_addresses(&instance, &instances, out);
             }
             let Some(name) = name else {
                 continue;
             };
             if out.error_count() > errors {
-                all.broken.push((role, Arc::clone(&name)));
+                names.broken.push((role, Arc::clone(&name)));
             }
-            all.required.extend(is_required.then_some(name));
-            all.instances.push(instance);
+            names.required.extend(is_required.then_some(name));
+            instances.push(instance);
         }
     }
-    all
+    (instances, names)
 }
 
 /// Returns whether `instances` has every table that may belong to `adapter`.
@@ -96,21 +98,21 @@ pub(super) fn are_complete(
     root: &Section,
     adapters: &[AnyAdapter],
 ) -> bool {
-    let is_foreign = |section: &Section| {
-        let mut others = adapters
-            .iter()
-            .filter(|other| other.protocol != adapter.protocol);
-        others.any(|other| section.text("protocol") == Some(other.protocol))
-    };
-    let written = root.sections(adapter.role.as_str());
-    written
+    let mut written = root.sections(adapter.role.as_str());
+    for other in adapters
         .iter()
-        .filter(|section| !is_foreign(section))
-        .count()
-        <= instances
-            .iter()
-            .filter(|instance| instance.adapter == *adapter)
-            .count()
+        .filter(|other| other.protocol != adapter.protocol)
+    {
+        written.retain(|section| section.text("protocol") != Some(other.protocol));
+    }
+    let read = instances.iter().filter(|table| table.adapter == *adapter);
+    written.len() <= read.count()
+}
+
+/// Returns the URL schemes that `init` offers for these adapters, with their usual ports.
+fn usual_schemes<'a>(adapters: impl Iterator<Item = &'a AnyAdapter>) -> Vec<&'static UrlScheme> {
+    let setups = adapters.filter_map(|adapter| adapter.setup);
+    setups.flat_map(|setup| setup.schemes).collect()
 }
 
 /// Reports a table that has `host` or `port`, or no address at all, with the address to write.
@@ -120,54 +122,38 @@ fn lacks_address(
     adapters: &[AnyAdapter],
     out: &mut Diagnostics,
 ) -> bool {
-    let key = if role == RoleKind::Broker {
-        "url"
-    } else {
-        "bind"
+    let key = match role {
+        RoleKind::Broker => "url",
+        RoleKind::Listener => "bind",
     };
-    let guessed: Vec<&str> = ["host", "port"]
-        .into_iter()
-        .filter(|key| section.has(key))
-        .collect();
-    let has_address = section
-        .keys()
-        .any(|other| other == "address" || nearest(other, [key]).is_some());
-    if guessed.is_empty() && (has_address || role == RoleKind::Listener) {
+    let mut guessed = vec!["host", "port"];
+    guessed.retain(|key| section.has(key));
+    let is_address = |other: &str| other == "address" || nearest(other, [key]).is_some();
+    if guessed.is_empty() && (role == RoleKind::Listener || section.keys().any(is_address)) {
         return false;
     }
-    let port = section
-        .to_json()
+    let (json, host) = (section.to_json(), section.text("host"));
+    let port = json
         .get("port")
         .map(|port| port.to_string().replace('"', ""));
-    let address = match role {
-        RoleKind::Listener => {
-            let host = section.text("host").unwrap_or("127.0.0.1");
-            format!("{host}:{}", port.as_deref().unwrap_or("PORT"))
-        }
-        RoleKind::Broker => {
-            let own = adapters.iter().filter(|adapter| {
-                section
-                    .text("protocol")
-                    .is_none_or(|protocol| protocol == adapter.protocol)
-            });
-            let mut schemes = own
-                .filter_map(|adapter| adapter.setup)
-                .flat_map(|setup| setup.schemes);
-            let by_port = schemes
-                .clone()
-                .find(|scheme| port.is_some() && scheme.port.map(|port| port.to_string()) == port);
-            let scheme = by_port.or_else(|| schemes.next().filter(|_| section.has("protocol")));
-            let (scheme, host) = (
-                scheme.map_or("SCHEME", |scheme| scheme.written),
-                section.text("host"),
-            );
-            let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-            format!("{scheme}://{}{port}", host.unwrap_or("localhost"))
-        }
+    let address = if role == RoleKind::Listener {
+        let port = port.as_deref().unwrap_or("PORT");
+        format!("{}:{port}", host.unwrap_or("127.0.0.1"))
+    } else {
+        let protocol = section.text("protocol");
+        let is_own = |adapter: &&AnyAdapter| protocol.is_none_or(|name| name == adapter.protocol);
+        let schemes = usual_schemes(adapters.iter().filter(is_own));
+        let by_port = schemes
+            .iter()
+            .find(|scheme| port.is_some() && scheme.port.map(|port| port.to_string()) == port);
+        let scheme = by_port.or_else(|| schemes.first().filter(|_| section.has("protocol")));
+        let scheme = scheme.map_or("SCHEME", |scheme| scheme.written);
+        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        format!("{scheme}://{}{port}", host.unwrap_or("localhost"))
     };
     let Some(first) = guessed.first() else {
-        let help = format!("add the broker's address, as in `url = \"{address}\"`");
-        out.error("E009", section.key(key), "`url` is missing", help);
+        report!(out, error "E009" at section.key(key),
+            "`url` is missing"; help: "add the broker's address, as in `url = \"{address}\"`");
         return true;
     };
     let keys = guessed.join("` and `");
@@ -175,12 +161,8 @@ fn lacks_address(
         true => format!("remove `{keys}`; the host and port are part of `{key}`"),
         false => format!("replace `{keys}` with `{key} = \"{address}\"`"),
     };
-    out.error(
-        "E003",
-        section.key(first),
-        format!("unknown key `{first}`"),
-        help,
-    );
+    report!(out, error "E003" at section.key(first),
+        "unknown key `{first}`"; help: "{help}");
     true
 }
 
@@ -191,9 +173,8 @@ fn read_head(reader: &mut Reader, role: RoleKind, out: &mut Diagnostics) -> bool
         reader.read::<ListenerHead>(out);
         return false;
     }
-    reader
-        .read::<BrokerHead>(out)
-        .is_some_and(|head| head.required)
+    let head = reader.read::<BrokerHead>(out);
+    head.is_some_and(|head| head.required)
 }
 
 /// Selects the adapter by `protocol`, or else by the scheme of a broker's first URL.
@@ -203,130 +184,99 @@ fn select_adapter<'a>(
     adapters: &'a [AnyAdapter],
     out: &mut Diagnostics,
 ) -> Option<&'a AnyAdapter> {
-    let available = || adapters.iter().filter(|adapter| adapter.role == role);
-    let offer = |adapters: Vec<&AnyAdapter>| {
-        let offer = |adapter: &&AnyAdapter| {
-            format!(
-                "`protocol = \"{}\"` for {}",
-                adapter.protocol, adapter.title
-            )
-        };
-        adapters.iter().map(offer).collect::<Vec<_>>().join(", or ")
-    };
-    let table = role.as_str();
+    let available: Vec<_> = adapters.iter().filter(|other| other.role == role).collect();
     let Some(protocol) = section.text("protocol") else {
         if role == RoleKind::Broker {
-            return adapter_for_url(section, available().collect(), out);
+            return adapter_for_url(section, &available, out);
         }
         if !section.has("protocol") {
-            let help = format!("add {}", offer(available().collect()));
-            out.error(
-                "E009",
-                section.key("protocol"),
-                "`protocol` is missing",
-                help,
-            );
+            report!(out, error "E009" at section.key("protocol"),
+                "`protocol` is missing"; help: "add {}", offer(&available));
         }
         return None;
     };
-    if let Some(adapter) = available().find(|adapter| adapter.protocol == protocol) {
+    if let Some(adapter) = available.iter().find(|other| other.protocol == protocol) {
         return Some(adapter);
     }
     let location = section.value("protocol");
     if let Some(other) = adapters.iter().find(|adapter| adapter.protocol == protocol) {
-        let message = format!("{} is not available as a `[[{table}]]`", other.title);
-        let help = format!("use a `[[{}]]` table for it", other.role.as_str());
-        out.error("E004", location, message, help);
+        report!(out, error "E004" at location,
+            "{} is not available as a `[[{}]]`", other.title, role.as_str();
+            help: "use a `[[{}]]` table for it", other.role.as_str());
         return None;
     }
     let wanted = protocol.to_ascii_lowercase();
-    let mut similar: Vec<&AnyAdapter> = available()
-        .filter(|adapter| {
-            adapter.schemes.contains(&wanted.as_str())
-                || adapter.title.eq_ignore_ascii_case(&wanted)
-                || adapter
-                    .protocol
-                    .get(..4)
-                    .is_some_and(|stem| wanted.starts_with(stem))
-        })
-        .collect();
+    let mut similar = available.clone();
+    similar.retain(|adapter| {
+        let stem = adapter.protocol.get(..4);
+        adapter.schemes.contains(&wanted.as_str())
+            || adapter.title.eq_ignore_ascii_case(&wanted)
+            || stem.is_some_and(|stem| wanted.starts_with(stem))
+    });
     if similar.is_empty() {
-        let meant = nearest(&wanted, available().map(|adapter| adapter.protocol));
-        similar.extend(available().filter(|adapter| Some(adapter.protocol) == meant));
+        let meant = nearest(&wanted, available.iter().map(|adapter| adapter.protocol));
+        similar.extend(available.iter().find(|other| Some(other.protocol) == meant));
     }
     let help = match similar.is_empty() {
-        true => format!("write {}; {BUILD_HINT}", offer(available().collect())),
-        false => format!("write {}", offer(similar)),
+        true => format!("write {}; {BUILD_HINT}", offer(&available)),
+        false => format!("write {}", offer(&similar)),
     };
-    out.error(
-        "E008",
-        location,
-        format!("this build has no protocol {protocol:?}"),
-        help,
-    );
+    let message = format!("this build has no protocol {protocol:?}");
+    out.error("E008", location, message, help);
     None
+}
+
+/// Lists the values of `protocol` that select these adapters.
+fn offer(adapters: &[&AnyAdapter]) -> String {
+    let offer = |one: &&AnyAdapter| format!("`protocol = \"{}\"` for {}", one.protocol, one.title);
+    adapters.iter().map(offer).collect::<Vec<_>>().join(", or ")
 }
 
 fn adapter_for_url<'a>(
     section: &Section,
-    brokers: Vec<&'a AnyAdapter>,
+    brokers: &[&'a AnyAdapter],
     out: &mut Diagnostics,
 ) -> Option<&'a AnyAdapter> {
-    let url = *section.texts("url").first()?;
+    let (url, mut location) = (*section.texts("url").first()?, section.item("url", 0));
     let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-    let handles =
-        |adapter: &&&AnyAdapter| scheme.is_some_and(|scheme| adapter.schemes.contains(&scheme));
-    let selected = brokers.iter().find(handles).copied();
-    // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol.
-    let authority = url.rsplit("://").next().filter(|_| !url.contains('@'));
-    let port = authority.and_then(|text| text.rsplit_once(':')?.1.parse::<u16>().ok());
-    let mut usual = brokers
-        .iter()
-        .filter_map(|adapter| adapter.setup)
-        .flat_map(|setup| setup.schemes);
-    let usual = usual.find(|usual| port.is_some() && usual.port == port);
+    let handles = |adapter: &&AnyAdapter| scheme.is_some_and(|own| adapter.schemes.contains(&own));
+    let selected = brokers.iter().copied().find(handles);
     let lacks_keys = |adapter: &AnyAdapter| {
         let required = (adapter.options_schema)()["required"].take();
         required[0].as_str().is_some_and(|key| !section.has(key))
     };
-    if let Some((usual, authority)) = usual.zip(authority)
+    // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol.
+    let mut usual = usual_schemes(brokers.iter().copied()).into_iter();
+    if url.contains('@') {
+        location = location.without_excerpt();
+    } else if let Some(authority) = url.rsplit("://").next()
+        && let Some(Ok(port)) = authority.rsplit_once(':').map(|(_, port)| port.parse())
+        && let Some(usual) = usual.find(|usual| usual.port == Some(port))
         && scheme != Some(usual.written)
         && selected.is_none_or(lacks_keys)
     {
-        let message = "the scheme of `url` selects the protocol, and does not fit this port";
-        let help = format!("write `url = \"{}://{authority}\"`", usual.written);
-        out.error("E044", section.item("url", 0), message, help);
+        report!(out, error "E044" at location,
+            "the scheme of `url` selects the protocol, and does not fit this port";
+            help: "write `url = \"{}://{authority}\"`", usual.written);
         return None;
     }
     if selected.is_some() {
         return selected;
     }
-    let mut schemes: Vec<&str> = Vec::new();
-    for scheme in brokers.iter().flat_map(|adapter| adapter.schemes) {
-        if !schemes.contains(scheme) {
-            schemes.push(scheme);
-        }
-    }
+    let mut seen = HashSet::new();
+    let schemes = brokers.iter().flat_map(|adapter| adapter.schemes).copied();
+    let schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
     let help = format!("start the URL with one of `{}://`", schemes.join("://`, `"));
-    let (message, help) = match scheme {
-        None => (
-            "the URL has no scheme, which selects the protocol".to_owned(),
-            help,
-        ),
-        Some(scheme) => (
-            format!("this build has no protocol for `{scheme}://`"),
-            nearest(scheme, schemes).map_or_else(
-                || format!("{help}; {BUILD_HINT}"),
-                |meant| format!("did you mean `{meant}://`?"),
-            ),
-        ),
+    let Some(scheme) = scheme else {
+        let message = "the URL has no scheme, which selects the protocol";
+        out.error("E044", location, message, help);
+        return None;
     };
-    let location = section.item("url", 0);
-    let location = if url.contains('@') {
-        location.without_excerpt()
-    } else {
-        location
+    let help = match nearest(scheme, schemes) {
+        Some(meant) => format!("did you mean `{meant}://`?"),
+        None => format!("{help}; {BUILD_HINT}"),
     };
+    let message = format!("this build has no protocol for `{scheme}://`");
     out.error("E044", location, message, help);
     None
 }
@@ -339,33 +289,24 @@ fn check_without_adapter(
     out: &mut Diagnostics,
 ) {
     let table = role.as_str();
-    let schemas: Vec<_> = adapters
-        .iter()
-        .map(|adapter| (adapter.options_schema)())
-        .collect();
-    let options = schemas
-        .iter()
-        .flat_map(schema::properties)
-        .map(|(key, _)| key.as_str());
-    let old = legacy::rows()
-        .iter()
-        .filter(|row| row.table == table && !row.protocols.is_empty());
+    let schemas = adapters.iter().map(|adapter| (adapter.options_schema)());
+    let schemas: Vec<_> = schemas.collect();
+    let options = schemas.iter().flat_map(schema::properties);
+    let options = options.map(|(key, _)| key.as_str());
+    let rows = legacy::rows().iter();
+    let old = rows.filter(|row| row.table == table && !row.protocols.is_empty());
     let ignored: Vec<&str> = options.chain(old.map(|row| row.key)).collect();
     let mut reader = legacy::upgrade(&section.without(&ignored), table, None, out).reader();
     read_head(&mut reader, role, out);
-    match role {
-        RoleKind::Broker => {
-            let errors = out.error_count();
-            let broker = reader.read::<BrokerConfig>(out);
-            let lacks_url = broker.is_some_and(|broker| broker.url.is_empty());
-            if lacks_url && errors == out.error_count() {
-                let help = "write the broker's address as `url = \"SCHEME://HOST:PORT\"`";
-                out.error("E044", section.value("url"), "`url` is empty", help);
-            }
-        }
-        RoleKind::Listener => {
-            reader.read::<ListenerConfig>(out);
-        }
+    let errors = out.error_count();
+    if role == RoleKind::Listener {
+        reader.read::<ListenerConfig>(out);
+    } else if let Some(broker) = reader.read::<BrokerConfig>(out)
+        && broker.url.is_empty()
+        && errors == out.error_count()
+    {
+        report!(out, error "E044" at section.value("url"),
+            "`url` is empty"; help: "write the broker's address as `url = \"SCHEME://HOST:PORT\"`");
     }
     reader.finish(out);
 }
@@ -382,103 +323,71 @@ fn check_listener(
     if let Some(tls) = &listener.tls {
         weida_net::check::server_tls(tls, &section.section("tls"), out);
         if caps.addresses.iter().any(|address| address.ip().is_none()) {
-            let message = "TLS is not supported on a Unix socket";
-            out.error("E054", section.key("tls"), message, "remove `tls`");
+            report!(out, error "E054" at section.key("tls"),
+                "TLS is not supported on a Unix socket"; help: "remove `tls`");
         }
     }
-    for index in 0..listener.auth.len() {
-        check_auth_method(instance, listener, index, out);
-    }
+    check_auth_methods(instance, listener, out);
     if is_valid && caps.principals.is_empty() {
-        let help = "add `auth = [\"password\"]`, or `auth = [\"anonymous\"]` to admit everyone";
-        out.error(
-            "E022",
-            section.value("auth"),
-            "no client can log in without `auth`",
-            help,
-        );
+        report!(out, error "E022" at section.value("auth"), "no client can log in without `auth`";
+            help: "add `auth = [\"password\"]`, or `auth = [\"anonymous\"]` to admit everyone");
     }
     if caps.principals.contains(&PrincipalKind::User) && !root.has("credential") {
-        let help = "add a `[[credential]]` table with `file = \"passwd\"`, then run \
-                    `weida-gateway passwd set NAME`";
-        let message = "this listener checks passwords, but there is no password file";
-        out.error("E022", section.value("auth"), message, help);
+        report!(out, error "E022" at section.value("auth"),
+            "this listener checks passwords, but there is no password file";
+            help: "add a `[[credential]]` table with `file = \"passwd\"`, then run `weida-gateway \
+                   passwd set NAME`");
     }
 }
 
-fn check_auth_method(
-    instance: &AnyInstance,
-    listener: &ListenerConfig,
-    index: usize,
-    out: &mut Diagnostics,
-) {
+fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &mut Diagnostics) {
     let (section, addresses) = (&instance.section, &instance.caps.addresses);
-    let (method, earlier) = (listener.auth[index], &listener.auth[..index]);
-    let quoted = |method: &AuthMethod| serde_json::json!(method).to_string();
-    let name = quoted(&method);
-    let mut error = |code, message: &str, help: &str| {
-        out.error(code, section.item("auth", index), message, help);
+    let lacks_authority = match &listener.tls {
+        Some(tls) => tls.client_ca_file.is_none(),
+        None => !section.has("tls"),
     };
-    if earlier.contains(&method) {
-        return error(
-            "E010",
-            &format!("{name} is listed twice in `auth`"),
-            "remove one of the two",
-        );
-    }
-    for catch_all in earlier
-        .iter()
-        .filter(|method| matches!(method, AuthMethod::Anonymous | AuthMethod::UnixPeer))
-    {
-        let catch_all = quoted(catch_all);
-        let message =
-            format!("{name} is never tried, because {catch_all} admits every client first");
-        error(
-            "E053",
-            &message,
-            &format!("move {catch_all} to the end of `auth`"),
-        );
-    }
-    let lacks_authority = listener
-        .tls
-        .as_ref()
-        .map_or(!section.has("tls"), |tls| tls.client_ca_file.is_none());
     let is_exposed = !section.has("tls") && addresses.iter().any(|address| !address.is_local());
-    match method {
-        AuthMethod::UnixPeer if addresses.iter().any(|address| address.ip().is_some()) => error(
-            "E054",
-            "\"unix-peer\" works only on a Unix socket",
-            "write `bind = \"unix:clients.sock\"`, or remove \"unix-peer\"",
-        ),
-        AuthMethod::ClientCert if lacks_authority => error(
-            "E028",
-            "client certificates cannot be verified without an authority",
-            "add `client_ca_file` to the listener's `tls` table",
-        ),
-        AuthMethod::Password if is_exposed && !listener.allow_plaintext_password => error(
-            "E023",
-            "passwords would cross the network unencrypted",
-            "add `tls = { cert_file = \"...\", key_file = \"...\" }`, or \
-             `allow_plaintext_password = true`",
-        ),
-        _ => {}
+    let admits_all =
+        |method: &&AuthMethod| [AuthMethod::Anonymous, AuthMethod::UnixPeer].contains(method);
+    for (index, method) in listener.auth.iter().enumerate() {
+        let (location, earlier) = (section.item("auth", index), &listener.auth[..index]);
+        let name = json!(method);
+        if earlier.contains(method) {
+            report!(out, error "E010" at location,
+                "{name} is listed twice in `auth`"; help: "remove one of the two");
+            continue;
+        }
+        for catch_all in earlier.iter().filter(admits_all).map(|first| json!(first)) {
+            report!(out, error "E053" at &location,
+                "{name} is never tried, because {catch_all} admits every client first";
+                help: "move {catch_all} to the end of `auth`");
+        }
+        if *method == AuthMethod::UnixPeer && addresses.iter().any(|bind| bind.ip().is_some()) {
+            report!(out, error "E054" at location, "\"unix-peer\" works only on a Unix socket";
+                help: "write `bind = \"unix:clients.sock\"`, or remove \"unix-peer\"");
+        } else if *method == AuthMethod::ClientCert && lacks_authority {
+            report!(out, error "E028" at location,
+                "client certificates cannot be verified without an authority";
+                help: "add `client_ca_file` to the listener's `tls` table");
+        } else if *method == AuthMethod::Password
+            && is_exposed
+            && !listener.allow_plaintext_password
+        {
+            report!(out, error "E023" at location, "passwords would cross the network unencrypted";
+                help: "add `tls = {{ cert_file = \"...\", key_file = \"...\" }}`, or \
+                       `allow_plaintext_password = true`");
+        }
     }
 }
 
 /// Reports an address that an earlier listener also binds.
 fn check_addresses(listener: &AnyInstance, earlier: &[AnyInstance], out: &mut Diagnostics) {
-    for other in earlier
-        .iter()
-        .filter(|other| other.caps.is_udp == listener.caps.is_udp)
-    {
-        let is_taken = |address: &&Bind| {
-            other
-                .caps
-                .addresses
-                .iter()
-                .any(|taken| overlap(address, taken))
-        };
-        if let Some(address) = listener.caps.addresses.iter().find(is_taken) {
+    for other in earlier {
+        let taken = &other.caps.addresses;
+        let is_taken = |address: &&Bind| taken.iter().any(|taken| overlap(address, taken));
+        if other.caps.is_udp == listener.caps.is_udp
+            && let Some(address) = listener.caps.addresses.iter().find(is_taken)
+        {
             let message = format!("listener `{}` also binds {address}", other.name);
             let help = "give one of the two another port or path";
             return out.error("E021", listener.section.value("bind"), message, help);

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RouteEnd};
-use weida_bridge::config::{Context, Diagnostics, Document, Location, MIB, Secret, Section};
+use weida_bridge::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
+use weida_bridge::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
+use weida_bridge::report;
 
 use super::settings::Settings;
 use super::{
@@ -93,8 +94,6 @@ pub struct Loaded {
     pub settings: Settings,
     /// The top-level table as it was written.
     pub root: Section,
-    /// The tables that adapters and routes have read, with current key names.
-    pub(super) tables: Vec<(&'static str, Option<AnyAdapter>, Section)>,
 }
 
 /// Loads and checks a configuration, without opening a socket. Also returns the warnings.
@@ -119,10 +118,8 @@ fn load_from(input: &Input, text: Option<String>) -> Result<(Config, Diagnostics
     let mut out = Diagnostics::default();
     let root = read(input, text, &mut out);
     // Checking an unreadable document would only report the lost keys as missing.
-    if out
-        .iter()
-        .any(|diagnostic| matches!(diagnostic.code, "E001" | "E002"))
-    {
+    let is_unreadable = |entry: &Diagnostic| matches!(entry.code, "E001" | "E002");
+    if out.iter().any(is_unreadable) {
         return Err(out);
     }
     let config = build(&root, input, &mut out);
@@ -135,14 +132,14 @@ fn load_from(input: &Input, text: Option<String>) -> Result<(Config, Diagnostics
 /// Builds the configuration, which is meaningful only if no error is reported.
 fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
-    let (gateway, allow_inline_secrets) = process::gateway(&root, &input.context(false), out);
-    let root = root.with_context(input.context(allow_inline_secrets));
+    let gateway = process::gateway(&root, &input.context(false), out);
+    let root = root.with_context(input.context(gateway.allow_inline_secrets));
     let store = process::store(&root, &gateway.data_dir, out);
     let (telemetry, audit) = telemetry::read(&root, &gateway.data_dir, out);
     let machine_memory = machine::memory();
     let (limits, memory) = limits::read(&root, machine_memory, out);
     let settings = Arc::new(GatewaySettings {
-        name: Arc::clone(&gateway.name),
+        name: gateway.name.as_str().into(),
         drain_timeout: gateway.component_drain_timeout(),
         limits,
         machine_memory,
@@ -152,34 +149,24 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
         identity: process::identity(&root, &gateway.data_dir, out),
     });
 
-    let mut tables = instances::read(&root, &input.adapters, &settings, out);
+    let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
     let tenants = limits::tenants(&root, out);
-    limits::fit_sessions(
-        &mut tables.instances,
-        &settings.limits,
-        &tenants,
-        &root,
-        out,
-    );
+    limits::fit_sessions(&mut instances, &settings.limits, &tenants, out);
     let scope = route::Scope {
         root: &root,
         adapters: &input.adapters,
-        instances: &tables.instances,
+        instances: &instances,
         settings: &settings,
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
-    limits::fit_message_sizes(&mut tables.instances, &ends, &settings.limits, out);
+    limits::fit_message_sizes(&mut instances, &ends, &settings.limits, out);
     ends.extend(disabled_routes.iter().flat_map(RouteConfig::ends));
 
     // A table with an error would only cause follow-up errors from here on.
-    let mut instances = tables.instances;
-    instances.retain(|table| {
-        !tables
-            .broken
-            .contains(&(table.adapter.role, Arc::clone(&table.name)))
-    });
-    let acl = acl::read(&root, &instances, out);
+    let broken = names.broken;
+    instances.retain(|table| !broken.contains(&(table.adapter.role, Arc::clone(&table.name))));
+    let acl = acl::read(&root, &instances, &input.adapters, out);
     let adapters = input.adapters.iter();
     let adapters = adapters.filter(|adapter| {
         !adapter.shared || instances::are_complete(adapter, &instances, &root, &input.adapters)
@@ -188,35 +175,13 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
         .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
         .collect();
 
-    let mut read_tables = Vec::new();
-    for AnyInstance {
-        adapter, section, ..
-    } in &instances
-    {
-        read_tables.push((
-            adapter.role.as_str(),
-            Some(adapter.clone()),
-            section.clone(),
-        ));
-    }
-    for (route, from) in routes
-        .iter()
-        .filter_map(|route| Some((route, route.from.as_ref()?)))
-    {
-        read_tables.push(("route", None, route.section.clone()));
-        for (path, end) in [("route.from", from), ("route.to", &route.to)] {
-            read_tables.push((path, Some(end.adapter.clone()), end.section.clone()));
-        }
-    }
-    read_tables.extend(acl.iter().map(|rule| ("acl", None, rule.section.clone())));
-
     let config = Config {
         admin: admin::read(&root, &gateway.data_dir, out),
         gateway,
         settings,
         memory,
         instances: instances.into(),
-        required_brokers: tables.required,
+        required_brokers: names.required,
         components,
         routes,
         disabled_routes,
@@ -229,7 +194,6 @@ fn build(root: &Section, input: &Input, out: &mut Diagnostics) -> Config {
             input: input.clone(),
             settings: Settings::of(&root),
             root,
-            tables: read_tables,
         }),
     };
     limits::check_memory(&config, out);
@@ -249,36 +213,24 @@ fn check_top_level(root: &Section, out: &mut Diagnostics) -> Section {
         let (expected, header) = if TABLES.contains(&key) && !root.is_table(key) {
             ("a table", format!("`[{key}]`, with single brackets"))
         } else if ARRAYS.contains(&key) && !json[key].as_array().is_some_and(is_array) {
-            (
-                "an array of tables",
-                format!("`[[{key}]]`, with double brackets"),
-            )
+            let header = format!("`[[{key}]]`, with double brackets");
+            ("an array of tables", header)
         } else {
             continue;
         };
         let location = root.key(key);
         if location.is_override() {
-            let help = format!("name a key of a table that a file starts with {header}");
-            out.error("E014", location, "the variable matches no key", help);
+            report!(out, error "E014" at location, "the variable matches no key";
+                help: "name a key of a table that a file starts with {header}");
             ignored.push(key);
         } else {
-            let help = format!("write its keys below the header {header}");
-            out.error(
-                "E005",
-                location,
-                format!("`{key}` must be {expected}"),
-                help,
-            );
+            report!(out, error "E005" at location,
+                "`{key}` must be {expected}"; help: "write its keys below the header {header}");
         }
     }
     if !root.has("listener") && !root.has("broker") {
-        let help = "add a `[[broker]]` or a `[[listener]]`, or run `weida-gateway init`";
-        out.error(
-            "E009",
-            root.key("broker"),
-            "there is no broker and no listener",
-            help,
-        );
+        report!(out, error "E009" at root.key("broker"), "there is no broker and no listener";
+            help: "add a `[[broker]]` or a `[[listener]]`, or run `weida-gateway init`");
     }
     root.without(&ignored)
 }
@@ -288,14 +240,21 @@ fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
     let context = input.context(true);
     let mut document = Document::new(&input.file);
     let location = document.root().location();
-    let mut files = included_files(&context.folder.join("conf.d"), &location, out);
+    let unreadable = |path: &Path, (problem, help): ReadError, out: &mut Diagnostics| {
+        let message = format!("cannot read {}: {problem}", path.display());
+        out.error("E001", &location, message, help);
+    };
+    let folder = context.folder.join("conf.d");
+    let files = included_files(&folder).map_err(|error| unreadable(&folder, error, out));
+    let mut files = files.unwrap_or_default();
     match text {
         Some(text) => document.add_file(&input.file, text.as_bytes(), out),
         None => files.insert(0, input.file.clone()),
     }
     for path in files {
-        if let Some(bytes) = read_file(&path, &location, out) {
-            document.add_file(&path, &bytes, out);
+        match read_file(&path) {
+            Ok(bytes) => document.add_file(&path, &bytes, out),
+            Err(error) => unreadable(&path, error, out),
         }
     }
     let mut variables: Vec<&(String, String)> = input.environment.iter().collect();
@@ -308,65 +267,44 @@ fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
     document.root().with_context(context)
 }
 
-fn read_file(path: &Path, location: &Location, out: &mut Diagnostics) -> Option<Vec<u8>> {
+/// Why a file or folder cannot be read, and how to fix that.
+type ReadError = (String, &'static str);
+
+fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    let (problem, help) = match read {
-        Ok(_) if bytes.len() as u64 <= MAX_FILE_BYTES => return Some(bytes),
-        Ok(_) => (
-            "it is larger than 1 MiB".to_owned(),
-            "split it into files in `conf.d`",
-        ),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => (
-            error.to_string(),
-            "run `weida-gateway init` to create it, or name another file with `--config FILE`",
-        ),
-        Err(error) => (
-            error.to_string(),
-            "let the user that runs the gateway read the file",
-        ),
-    };
-    out.error(
-        "E001",
-        location,
-        format!("cannot read {}: {problem}", path.display()),
-        help,
-    );
-    None
+    if let Err(error) = read {
+        let help = match error.kind() {
+            io::ErrorKind::NotFound => {
+                "run `weida-gateway init` to create it, or name another file with `--config FILE`"
+            }
+            _ => "let the user that runs the gateway read the file",
+        };
+        return Err((error.to_string(), help));
+    }
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        let help = "split it into files in `conf.d`";
+        return Err(("it is larger than 1 MiB".to_owned(), help));
+    }
+    Ok(bytes)
 }
 
 /// Lists the `*.toml` files of `folder`, sorted by name.
-fn included_files(folder: &Path, location: &Location, out: &mut Diagnostics) -> Vec<PathBuf> {
-    let (problem, help) = match std::fs::read_dir(folder) {
-        Ok(entries) => {
-            let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-            files.retain(|path| {
-                path.extension()
-                    .is_some_and(|extension| extension == "toml")
-            });
-            files.sort();
-            if files.len() <= MAX_FILES {
-                return files;
-            }
-            (
-                format!("it has more than {MAX_FILES} files"),
-                "merge some of the files",
-            )
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
-        Err(error) => (
-            error.to_string(),
-            "let the user that runs the gateway read the folder",
-        ),
+fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
+    let help = "let the user that runs the gateway read the folder";
+    let entries = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(|error| (error.to_string(), help))?,
     };
-    out.error(
-        "E001",
-        location,
-        format!("cannot read {}: {problem}", folder.display()),
-        help,
-    );
-    Vec::new()
+    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    files.retain(|path| path.extension() == Some("toml".as_ref()));
+    files.sort();
+    if files.len() > MAX_FILES {
+        let problem = format!("it has more than {MAX_FILES} files");
+        return Err((problem, "merge some of the files"));
+    }
+    Ok(files)
 }
 
 /// Returns the password files of `[[credential]]`, which need not exist. Checks nothing else.
@@ -381,11 +319,8 @@ pub fn credential_files(input: &Input) -> Result<Vec<PathBuf>, Diagnostics> {
         return Err(out);
     }
     let file = |section: &Section| section.text("file").map(|file| root.resolve_path(file));
-    Ok(root
-        .sections("credential")
-        .iter()
-        .filter_map(file)
-        .collect())
+    let sections = root.sections("credential");
+    Ok(sections.iter().filter_map(file).collect())
 }
 
 /// How to reach the admin API of a running gateway.
@@ -409,7 +344,7 @@ pub fn admin_place(input: &Input) -> AdminPlace {
     // The unreadable part may have set other values, so defaults would be a guess.
     let is_known = |key| !out.has_errors() || root.has(key);
     let (knows_folder, knows_bind) = (is_known("gateway.data_dir"), is_known("admin.bind"));
-    let (gateway, _) = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
+    let gateway = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
     let section = root.section("admin");
     let admin = admin::read(&root, &gateway.data_dir, &mut Diagnostics::default());
     let socket = admin

@@ -34,7 +34,6 @@ pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminPlace, DEFAULT_FILE, Input, Loaded, admin_place, credential_files, load, load_text,
 };
-use self::names::unique_name;
 pub use self::process::{Engine, Gateway, StoreSettings, SyncMode};
 pub use self::reference::{DefaultKey, KeyPage, default_file, defaults, keys, reference};
 pub use self::route::*;
@@ -84,24 +83,20 @@ pub struct Config {
 impl Config {
     /// Returns the listeners in file order.
     pub fn listeners(&self) -> impl Iterator<Item = &AnyInstance> {
-        self.instances
-            .iter()
-            .filter(|instance| instance.listener().is_some())
+        let instances = self.instances.iter();
+        instances.filter(|instance| instance.listener().is_some())
     }
 
     /// Returns the brokers in file order.
     pub fn brokers(&self) -> impl Iterator<Item = &AnyInstance> {
-        self.instances
-            .iter()
-            .filter(|instance| instance.broker().is_some())
+        let instances = self.instances.iter();
+        instances.filter(|instance| instance.broker().is_some())
     }
 
     /// Returns the listener of this name, or else the broker.
     #[must_use]
     pub fn instance(&self, name: &str) -> Option<&AnyInstance> {
-        self.instances
-            .iter()
-            .find(|instance| &*instance.name == name)
+        self.instances.iter().find(|table| &*table.name == name)
     }
 
     /// Returns whether the broker of this name has `required = true`.

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::config::{Diagnostics, Section, nearest};
+use weida_bridge::report;
 
 const MAX_NAME_BYTES: usize = 64;
 
@@ -26,53 +27,42 @@ pub(super) fn unique_name(
     let name = section.text("name")?;
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.chars().all(is_allowed) {
-        let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` and `.`");
-        out.error(
-            "E011",
-            section.value("name"),
-            format!("{name:?} is not a valid name"),
-            help,
-        );
+        report!(out, error "E011" at section.value("name"), "{name:?} is not a valid name";
+            help: "use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` and `.`");
         return None;
     }
     if !taken.insert(name.to_owned()) {
-        let message = format!("{kind} `{name}` is defined twice");
-        out.error(
-            "E010",
-            section.value("name"),
-            message,
-            "rename one of the two",
-        );
+        report!(out, error "E010" at section.value("name"),
+            "{kind} `{name}` is defined twice"; help: "rename one of the two");
         return None;
     }
     Some(name.to_owned())
 }
 
-/// Checks that `key` of `section`, if it is set, names one of the `[[key]]` tables.
+/// Returns the names of all `[[kind]]` tables, including those with errors.
+pub(super) fn names(root: &Section, kind: &str) -> Vec<String> {
+    let name = |table: &Section| table.text("name").map(str::to_owned);
+    root.sections(kind).iter().filter_map(name).collect()
+}
+
+/// Checks that `key` of `section`, if it is set, is one of the `known` names of `[[key]]` tables.
 pub(super) fn check_reference(
     section: &Section,
     key: &str,
-    tables: &[Section],
+    known: &[String],
     out: &mut Diagnostics,
 ) {
-    let known: Vec<&str> = tables
-        .iter()
-        .filter_map(|table| table.text("name"))
-        .collect();
-    let Some(name) = section.text(key).filter(|name| !known.contains(name)) else {
+    let is_unknown = |name: &&str| known.iter().all(|other| other != name);
+    let Some(name) = section.text(key).filter(is_unknown) else {
         return;
     };
-    let help = match nearest(name, known.iter().copied()) {
+    let help = match nearest(name, known.iter().map(String::as_str)) {
         Some(meant) => format!("did you mean `{meant}`?"),
         None if known.is_empty() => format!("add a `[[{key}]]` with `name = {name:?}`"),
         None => format!("use one of `{}`", known.join("`, `")),
     };
-    out.error(
-        "E030",
-        section.value(key),
-        format!("there is no {key} `{name}`"),
-        help,
-    );
+    report!(out, error "E030" at section.value(key),
+        "there is no {key} `{name}`"; help: "{help}");
 }
 
 /// Warns of each of these keys that is set, because it has no effect under `condition`.
@@ -83,7 +73,7 @@ pub(super) fn warn_unused(
     out: &mut Diagnostics,
 ) {
     for key in keys.iter().filter(|key| section.has(key)) {
-        let message = format!("`{key}` has no effect {condition}");
-        out.warning("W015", section.key(key), message, format!("remove `{key}`"));
+        report!(out, warning "W015" at section.key(key),
+            "`{key}` has no effect {condition}"; help: "remove `{key}`");
     }
 }

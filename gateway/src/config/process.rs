@@ -1,7 +1,6 @@
 //! `[gateway]`, `[identity]` and `[store]`.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -11,6 +10,7 @@ use weida_bridge::config::{
     Context, Count, Diagnostics, FilePath, GIB, HOUR, IdentitySettings, MIB, SECOND, Section, Size,
     Time, TrustEntry, YEAR, files,
 };
+use weida_bridge::report;
 use weida_net::check;
 
 use super::names::warn_unused;
@@ -18,28 +18,32 @@ use super::names::warn_unused;
 /// Settings of the process.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub(super) struct GatewayTable {
+pub struct Gateway {
     /// The gateway's name in logs, metrics and default client IDs.
     #[default("weida-gateway")]
-    name: String,
+    pub name: String,
     /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`
     /// if that is set, and otherwise `data` beside the configuration file.
-    data_dir: Option<FilePath>,
+    #[serde(rename = "data_dir")]
+    written_data_dir: Option<FilePath>,
+    /// That folder, or its default.
+    #[serde(skip)]
+    pub data_dir: PathBuf,
     /// Accepts passwords and tokens that are written in the file, with a warning.
-    allow_inline_secrets: bool,
+    pub(super) allow_inline_secrets: bool,
     /// How long a shutdown may take to finish the messages in flight.
     #[default(Time::new(8 * SECOND))]
-    drain_timeout: Time<1, HOUR>,
+    pub drain_timeout: Time<1, HOUR>,
     /// How long a shutdown keeps serving while it reports "not ready". Part of `drain_timeout`.
     #[default(Time::new(0))]
-    drain_delay: Time<0, HOUR>,
+    pub drain_delay: Time<0, HOUR>,
     /// With `strict`, the gateway is ready only while every broker is connected.
     readiness: Readiness,
     /// Waits for every broker at startup, and exits if one has not connected within 10 s.
-    strict_start: bool,
+    pub strict_start: bool,
     /// The number of worker threads. 0 means one per core.
     #[default(Count::new(0))]
-    worker_threads: Count<0, 1024>,
+    pub worker_threads: Count<0, 1024>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -50,79 +54,48 @@ enum Readiness {
     Strict,
 }
 
-/// The settings of `[gateway]`.
-#[derive(Debug, Clone)]
-pub struct Gateway {
-    /// The name in logs and metrics.
-    pub name: Arc<str>,
-    /// The number of worker threads, or 0 for one per core.
-    pub worker_threads: usize,
-    /// The folder for the store and the key.
-    pub data_dir: PathBuf,
-    /// How long a shutdown may take.
-    pub drain_timeout: Duration,
-    /// How long a shutdown keeps serving while it reports "not ready".
-    pub drain_delay: Duration,
-    /// Whether the process exits if a broker is unreachable at startup.
-    pub strict_start: bool,
-    /// Whether the gateway is ready only while every broker is connected.
-    pub strict_readiness: bool,
-}
-
 impl Gateway {
+    /// Returns whether the gateway is ready only while every broker is connected.
+    #[must_use]
+    pub fn strict_readiness(&self) -> bool {
+        self.readiness == Readiness::Strict
+    }
+
     /// Returns how long a component may take to finish its messages in a shutdown. Components have
     /// the second half of the time after `drain_delay`, less up to a second for disconnecting.
     pub(super) fn component_drain_timeout(&self) -> Duration {
-        let left = self.drain_timeout.saturating_sub(self.drain_delay);
+        let left = self
+            .drain_timeout
+            .get()
+            .saturating_sub(self.drain_delay.get());
         left / 2 - Duration::from_secs(1).min(left / 4)
     }
 }
 
-/// Reads `[gateway]`. Also returns `allow_inline_secrets`.
-pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) -> (Gateway, bool) {
+pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) -> Gateway {
     let section = root.section("gateway");
-    let table: GatewayTable = section.parse(out).unwrap_or_default();
+    let mut table: Gateway = section.parse(out).unwrap_or_default();
     if table.drain_delay.get() >= table.drain_timeout.get() {
-        let message = "`drain_delay` must be shorter than `drain_timeout`, which includes it";
-        let help = "raise `drain_timeout`, and the grace period of your service manager with it";
-        out.error("E041", section.value("drain_delay"), message, help);
+        report!(out, error "E041" at section.value("drain_delay"),
+            "`drain_delay` must be shorter than `drain_timeout`, which includes it";
+            help: "raise `drain_timeout`, and the grace period of your service manager with it");
     }
     if !(1..=64).contains(&table.name.len()) || table.name.contains(char::is_control) {
-        let message = format!("{:?} is not a valid name", table.name);
-        out.error(
-            "E011",
-            section.value("name"),
-            message,
-            "use 1 to 64 printable characters",
-        );
+        report!(out, error "E011" at section.value("name"),
+            "{:?} is not a valid name", table.name; help: "use 1 to 64 printable characters");
     }
     if section.text("data_dir") == Some("") {
-        let help = "write `data_dir = \"data\"`, or remove the key";
-        out.error(
-            "E011",
-            section.value("data_dir"),
-            "`data_dir` is empty",
-            help,
-        );
+        report!(out, error "E011" at section.value("data_dir"),
+            "`data_dir` is empty"; help: "write `data_dir = \"data\"`, or remove the key");
     }
     // systemd separates several state directories with colons.
-    let state_directory = context.variable("STATE_DIRECTORY");
-    let default_folder = state_directory
-        .as_deref()
-        .and_then(|folders| folders.split(':').next());
-    let default_folder = root.resolve_path(default_folder.unwrap_or("data"));
-    let gateway = Gateway {
-        name: table.name.into(),
-        worker_threads: table.worker_threads.get(),
-        data_dir: table
-            .data_dir
-            .map_or(default_folder, |folder| folder.to_path_buf()),
-        drain_timeout: table.drain_timeout.get(),
-        drain_delay: table.drain_delay.get(),
-        strict_start: table.strict_start,
-        strict_readiness: table.readiness == Readiness::Strict,
+    let folders = context.variable("STATE_DIRECTORY");
+    let default = folders.as_deref().and_then(|list| list.split(':').next());
+    table.data_dir = match &table.written_data_dir {
+        Some(folder) => folder.to_path_buf(),
+        None => root.resolve_path(default.unwrap_or("data")),
     };
-    (gateway, table.allow_inline_secrets)
+    table
 }
 
 /// The key by which weida peers know this gateway, and the peers that it trusts.
@@ -148,13 +121,8 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
     let key_location = section.value("key_file");
     files::check_private(&key_file, &key_location, out);
     if let Some(chain) = &table.cert_file {
-        check::key_pair(
-            chain,
-            section.value("cert_file"),
-            &key_file,
-            key_location,
-            out,
-        );
+        let location = section.value("cert_file");
+        check::key_pair(chain, location, &key_file, key_location, out);
     }
     let mut trust = Vec::new();
     for (index, entry) in table.trust.iter().enumerate() {
@@ -166,14 +134,9 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
         } else if let Ok(fingerprint) = entry.parse() {
             trust.push(TrustEntry::Pin(fingerprint));
         } else {
-            let help =
-                "write `sha256:` and 64 hexadecimal digits, or `ca:` and the path of a PEM file";
-            out.error(
-                "E080",
-                location,
-                format!("{entry:?} is not a key or an authority"),
-                help,
-            );
+            report!(out, error "E080" at location, "{entry:?} is not a key or an authority";
+                help: "write `sha256:` and 64 hexadecimal digits, or `ca:` and the path of a PEM \
+                       file");
         }
     }
     IdentitySettings {
@@ -275,13 +238,9 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         EngineName::Fjall => (Engine::Fjall, "store.fjall"),
         #[cfg(not(feature = "store-fjall"))]
         EngineName::Fjall => {
-            let help = "use `engine = \"redb\"`, or build with `--features store-fjall`";
-            out.error(
-                "E004",
-                section.value("engine"),
-                "this build does not include fjall",
-                help,
-            );
+            report!(out, error "E004" at section.value("engine"),
+                "this build does not include fjall";
+                help: "use `engine = \"redb\"`, or build with `--features store-fjall`");
             (Engine::Redb, "store.redb")
         }
     };

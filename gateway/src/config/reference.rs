@@ -3,11 +3,11 @@
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
-use weida_bridge::adapter::AnyAdapter;
+use weida_bridge::adapter::{AnyAdapter, AnyEnd};
 use weida_bridge::config::legacy::{self, Change};
 use weida_bridge::config::{Section, schema};
 
-use super::Loaded;
+use super::Config;
 use super::schema::{TableSchema, tables};
 
 /// One key of a table, or of a table nested in it.
@@ -44,11 +44,8 @@ fn flatten<'a>(table: &'a Value, prefix: &str) -> Vec<Key<'a>> {
 
 /// Describes the values that a key accepts.
 fn value_type(schema: &Value) -> String {
-    let choices = schema::choices(schema);
-    let mut options: Vec<String> = choices
-        .iter()
-        .map(|(value, _)| format!("`{value}`"))
-        .collect();
+    let choices = schema::choices(schema).into_iter();
+    let mut options: Vec<String> = choices.map(|(value, _)| format!("`{value}`")).collect();
     let is_open = |option: &&Value| schema::choices(option).is_empty();
     options.extend(schema::alternatives(schema).filter(is_open).map(value_type));
     let types = schema["type"].as_array().into_iter().flatten();
@@ -56,10 +53,8 @@ fn value_type(schema: &Value) -> String {
     if !options.is_empty() {
         return options.join(", ");
     }
-    let name = schema["x-type"]
-        .as_str()
-        .or(schema["type"].as_str())
-        .unwrap_or("any");
+    let name = schema.get("x-type").unwrap_or_else(|| &schema["type"]);
+    let name = name.as_str().unwrap_or("any");
     match (name, &schema["x-range"][0], &schema["x-range"][1]) {
         (_, Value::String(min), Value::String(max)) => format!("{name}, {min} to {max}"),
         ("integer" | "number", ..) if schema.get("maximum").is_some() => {
@@ -79,14 +74,11 @@ impl TableSchema {
         }
     }
 
-    fn title(&self) -> String {
-        let Some(adapter) = &self.adapter else {
-            return format!("### `{}`", self.header());
-        };
-        match self.path.split_once('.') {
-            Some((_, end)) => format!("#### `{end}`: {} {}", adapter.title, adapter.role.as_str()),
-            None => format!("#### `{}`: {}", self.header(), adapter.title),
-        }
+    /// Returns the adapter's title and role between `before` and `after`, or nothing.
+    fn owner(&self, before: &str, after: &str) -> String {
+        self.adapter.as_ref().map_or_else(String::new, |adapter| {
+            format!("{before}{} {}{after}", adapter.title, adapter.role.as_str())
+        })
     }
 }
 
@@ -99,54 +91,41 @@ pub fn reference(adapters: &[AnyAdapter]) -> String {
         if keys.is_empty() {
             continue;
         }
-        page += &format!("\n{}\n\n", table.title());
-        if table.adapter.is_none() {
-            let description = schema::description(&table.schema);
-            page += &format!("{description}\n\n");
-        }
+        let (header, description) = (table.header(), schema::description(&table.schema));
+        page += &match (&table.adapter, table.path.split_once('.')) {
+            (None, _) => format!("\n### `{header}`\n\n{description}\n\n"),
+            (Some(_), Some((_, end))) => format!("\n#### `{end}`{}\n\n", table.owner(": ", "")),
+            (Some(adapter), None) => format!("\n#### `{header}`: {}\n\n", adapter.title),
+        };
         page += "| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n";
-        for key in keys
-            .iter()
-            .filter(|key| key.schema.get("x-form-of").is_none())
-        {
-            let Key {
-                path,
-                schema,
-                is_required,
-            } = key;
+        for key in keys {
+            let (path, schema) = (&key.path, key.schema);
             let name = match schema["x-type"] == "secret" {
+                _ if schema.get("x-form-of").is_some() => continue,
                 true => format!("`{path}_env`, `{path}_file`, `{path}`"),
                 false => format!("`{path}`"),
             };
             let default = match key.default() {
-                _ if *is_required => "required".to_owned(),
-                default => default
-                    .map(|value| format!("`{value}`"))
-                    .unwrap_or_default(),
+                _ if key.is_required => "required".to_owned(),
+                Some(value) => format!("`{value}`"),
+                None => String::new(),
             };
-            let meaning = schema::description(schema).replace('|', "\\|");
-            page += &format!(
-                "| {name} | {} | {default} | {meaning} |\n",
-                value_type(schema)
-            );
+            let (value, meaning) = (value_type(schema), schema::description(schema));
+            let meaning = meaning.replace('|', "\\|");
+            page += &format!("| {name} | {value} | {default} | {meaning} |\n");
         }
     }
     page += "\n### Keys of earlier versions\n\nOld names still work. An obsolete key is ignored \
              with warning W020.\n\n| Table | Old | Now |\n| --- | --- | --- |\n";
-    for legacy::Row {
-        table,
-        protocols,
-        key,
-        change,
-    } in legacy::rows()
-    {
-        let (old, now) = match change {
+    for row in legacy::rows() {
+        let key = row.key;
+        let (old, now) = match &row.change {
             Change::Renamed(new) => (format!("`{key}`"), format!("`{new}`")),
             Change::Value(old, new) => (format!("`{key}`: `{old}`"), format!("`{new}`")),
             Change::Obsolete(reason) => (format!("`{key}`"), format!("Obsolete: {reason}.")),
             Change::Mistake(_) => continue,
         };
-        let table = match (*table, protocols.join(", ").as_str()) {
+        let table = match (row.table, row.protocols.join(", ").as_str()) {
             ("", _) => "top level".to_owned(),
             (table, "") => format!("`{table}`"),
             (table, protocols) => format!("`{table}` ({protocols})"),
@@ -170,21 +149,13 @@ pub struct KeyPage {
 pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyPage> {
     let mut pages = Vec::new();
     for table in tables(adapters) {
-        let protocol = table
-            .adapter
-            .map(|adapter| format!("{} {}: ", adapter.title, adapter.role.as_str()));
-        let protocol = protocol.unwrap_or_default();
+        let protocol = table.owner("", ": ");
         for key in flatten(&table.schema, &format!("{}.", table.path)) {
             let (meaning, value) = (schema::description(key.schema), value_type(key.schema));
-            let default = key
-                .default()
-                .map(|value| format!(" Default: {value}."))
-                .unwrap_or_default();
+            let default = key.default().map(|value| format!(" Default: {value}."));
+            let (path, default) = (key.path, default.unwrap_or_default());
             let about = format!("{protocol}{meaning} Value: {value}.{default}").replace('`', "");
-            pages.push(KeyPage {
-                path: key.path,
-                about,
-            });
+            pages.push(KeyPage { path, about });
         }
     }
     pages
@@ -199,16 +170,8 @@ pub fn default_file(adapters: &[AnyAdapter]) -> String {
     for table in tables(adapters) {
         let line = |key: &Key<'_>| Some(format!("# {} = {}\n", key.path, key.default()?));
         let lines: String = flatten(&table.schema, "").iter().filter_map(line).collect();
-        let protocol = table
-            .adapter
-            .as_ref()
-            .map(|adapter| format!(" # {} {}", adapter.title, adapter.role.as_str()));
         if !lines.is_empty() {
-            file += &format!(
-                "\n# {}{}\n{lines}",
-                table.header(),
-                protocol.unwrap_or_default()
-            );
+            file += &format!("\n# {}{}\n{lines}", table.header(), table.owner(" # ", ""));
         }
     }
     file
@@ -225,11 +188,11 @@ pub struct DefaultKey {
 
 /// Returns the fixed defaults that apply to the tables of a configuration.
 #[must_use]
-pub fn defaults(loaded: &Loaded) -> Vec<DefaultKey> {
+pub fn defaults(config: &Config) -> Vec<DefaultKey> {
     let mut defaults = Vec::new();
-    for table in tables(&loaded.input.adapters) {
+    for table in tables(&config.loaded.input.adapters) {
         let keys = flatten(&table.schema, "");
-        for section in sections_of(&table, loaded) {
+        for section in sections_of(&table, config) {
             for key in keys.iter().filter(|key| !section.has(&key.path)) {
                 // A nested table that is absent may switch a whole feature off.
                 let parent = key.path.rsplit_once('.').map(|(parent, _)| parent);
@@ -244,12 +207,23 @@ pub fn defaults(loaded: &Loaded) -> Vec<DefaultKey> {
 }
 
 /// Returns the written tables that `table` describes.
-fn sections_of(table: &TableSchema, loaded: &Loaded) -> Vec<Section> {
-    if !table.repeated {
-        return vec![loaded.root.section(table.path)];
+fn sections_of(table: &TableSchema, config: &Config) -> Vec<Section> {
+    let is_own = |adapter: &AnyAdapter| table.adapter.as_ref().is_none_or(|own| own == adapter);
+    let of_end = |end: &AnyEnd| is_own(&end.adapter).then(|| end.section.clone());
+    let routes = config.routes.iter().filter(|route| route.from.is_some());
+    match table.path {
+        path if !table.repeated => vec![config.loaded.root.section(path)],
+        "acl" => config.acl.iter().map(|rule| rule.section.clone()).collect(),
+        "route" => routes.map(|route| route.section.clone()).collect(),
+        "route.from" => routes
+            .flat_map(|route| &route.from)
+            .filter_map(of_end)
+            .collect(),
+        "route.to" => routes.filter_map(|route| of_end(&route.to)).collect(),
+        path => {
+            let own = config.instances.iter().filter(|one| is_own(&one.adapter));
+            let own = own.filter(|instance| instance.adapter.role.as_str() == path);
+            own.map(|instance| instance.section.clone()).collect()
+        }
     }
-    let own = loaded.tables.iter().filter(|(path, adapter, _)| {
-        *path == table.path && (table.adapter.is_none() || table.adapter == *adapter)
-    });
-    own.map(|(_, _, section)| section.clone()).collect()
 }

@@ -8,9 +8,9 @@ use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
 
 use super::admin::AdminTable;
 use super::instances::{BrokerHead, ListenerHead};
-use super::limits::{MemoryTable, TenantTable};
+use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
-use super::process::{GatewayTable, IdentityTable, StoreTable};
+use super::process::{Gateway, IdentityTable, StoreTable};
 use super::route::{EndTarget, RouteOptions};
 use super::telemetry::TelemetryTable;
 
@@ -40,54 +40,40 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         adapter: Some(adapter.clone()),
         ..table(path, true, schema())
     };
-    let instance = |role: RoleKind, mut head: Value, common: Value| {
+    let instance = |role: RoleKind, mut common: Value| {
         let own = || adapters.iter().filter(move |adapter| adapter.role == role);
-        head["properties"]["protocol"]["enum"] = own().map(|adapter| adapter.protocol).collect();
+        common["properties"]["protocol"]["enum"] = own().map(|adapter| adapter.protocol).collect();
         let options =
             own().map(|adapter| of_adapter(role.as_str(), adapter, adapter.options_schema));
-        let mut common = merged(named(&head), &common);
-        if role == RoleKind::Broker {
-            common["x-order"] = BROKER_ORDER
-                .iter()
-                .map(|key| json!(key))
-                .chain(common["x-order"].as_array().into_iter().flatten().cloned())
-                .collect();
-        }
         let common = table(role.as_str(), true, common);
         [common].into_iter().chain(options).collect::<Vec<_>>()
     };
+    let mut broker = merged(named(&ordered::<BrokerHead>()), &ordered::<BrokerConfig>());
+    if let Some(order) = broker["x-order"].as_array_mut() {
+        order.splice(..0, BROKER_ORDER.map(Value::from));
+    }
+    let mut listener = ordered::<ListenerHead>();
+    listener["required"] = json!(["protocol"]);
+    let listener = merged(named(&listener), &ordered::<ListenerConfig>());
+    let limits = merged(ordered::<Limits>(), &ordered::<MemoryTable>());
 
-    let mut tables = instance(
-        RoleKind::Broker,
-        ordered::<BrokerHead>(),
-        ordered::<BrokerConfig>(),
-    );
+    let mut tables = instance(RoleKind::Broker, broker);
     tables.push(table("route", true, route()));
     for adapter in adapters {
         tables.push(of_adapter("route.from", adapter, adapter.source_schema));
         tables.push(of_adapter("route.to", adapter, adapter.sink_schema));
     }
-    let mut listener = ordered::<ListenerHead>();
-    listener["required"] = json!(["protocol"]);
-    tables.extend(instance(
-        RoleKind::Listener,
-        listener,
-        ordered::<ListenerConfig>(),
-    ));
+    tables.extend(instance(RoleKind::Listener, listener));
     tables.extend([
         table("acl", true, ordered::<AclRule>()),
         table("credential", true, ordered::<CredentialFile>()),
-        table("gateway", false, ordered::<GatewayTable>()),
+        table("gateway", false, ordered::<Gateway>()),
         table("admin", false, ordered::<AdminTable>()),
         table("store", false, ordered::<StoreTable>()),
         table("telemetry", false, ordered::<TelemetryTable>()),
-        table(
-            "limits",
-            false,
-            merged(ordered::<Limits>(), &ordered::<MemoryTable>()),
-        ),
+        table("limits", false, limits),
         table("identity", false, ordered::<IdentityTable>()),
-        table("tenant", true, named(&ordered::<TenantTable>())),
+        table("tenant", true, named(&ordered::<Tenant>())),
     ]);
     tables
 }
@@ -116,13 +102,8 @@ fn named(table: &Value) -> Value {
 /// Combines the schemas of two structs that are read from the same table.
 fn merged(mut first: Value, second: &Value) -> Value {
     for keyword in ["required", "x-order"] {
-        let lists = [&first[keyword], &second[keyword]];
-        first[keyword] = lists
-            .into_iter()
-            .filter_map(Value::as_array)
-            .flatten()
-            .cloned()
-            .collect();
+        let lists = [&first[keyword], &second[keyword]].map(Value::as_array);
+        first[keyword] = lists.into_iter().flatten().flatten().cloned().collect();
     }
     add_keys(&mut first, second);
     first
@@ -142,19 +123,13 @@ fn add_keys(table: &mut Value, other: &Value) {
 
 /// Lists the keys of all tables.
 pub(super) fn known_keys(adapters: &[AnyAdapter]) -> Vec<KnownKey> {
-    let keys = |TableSchema {
-                    path,
-                    repeated,
-                    adapter,
-                    schema,
-                }| {
-        let protocol = adapter.map(|adapter| adapter.protocol);
-        let keys = schema::keys(&schema, path).into_iter();
+    let keys = |owner: TableSchema| {
+        let keys = schema::keys(&owner.schema, owner.path).into_iter();
         keys.map(move |(table, key)| KnownKey {
             table,
             key,
-            protocol,
-            repeated,
+            protocol: owner.adapter.as_ref().map(|adapter| adapter.protocol),
+            repeated: owner.repeated,
         })
     };
     tables(adapters).into_iter().flat_map(keys).collect()
@@ -192,9 +167,8 @@ fn close(schema: &mut Value) {
         Value::Object(keywords) => {
             keywords.retain(|keyword, _| !keyword.starts_with("x-"));
             if keywords.contains_key("properties") {
-                keywords
-                    .entry("additionalProperties")
-                    .or_insert(false.into());
+                let additional = keywords.entry("additionalProperties");
+                additional.or_insert(false.into());
             }
             keywords.values_mut().for_each(close);
         }

@@ -110,15 +110,11 @@ impl Settings {
     /// Returns a copy in which all secrets are equal, for comparison with [`Settings::shown`].
     #[must_use]
     pub fn without_secrets(&self) -> Self {
-        Self(
-            self.0
-                .iter()
-                .map(|setting| Setting {
-                    secret: None,
-                    ..setting.clone()
-                })
-                .collect(),
-        )
+        let mut copy = self.clone();
+        for setting in &mut copy.0 {
+            setting.secret = None;
+        }
+        copy
     }
 
     /// Returns all values.
@@ -128,10 +124,8 @@ impl Settings {
     }
 
     fn by_path(&self) -> BTreeMap<&str, &Setting> {
-        self.0
-            .iter()
-            .map(|setting| (setting.path.as_str(), setting))
-            .collect()
+        let all = self.0.iter();
+        all.map(|setting| (&*setting.path, setting)).collect()
     }
 
     /// Returns a short hash of the values, which ignores secrets and positions.
@@ -141,10 +135,8 @@ impl Settings {
         for (path, setting) in self.by_path() {
             hasher.update(format!("{path}={}\n", setting.value));
         }
-        hasher.finalize()[..8]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        let hex = format!("{:x}", hasher.finalize());
+        hex[..16].to_owned()
     }
 
     /// Returns the keys that differ in `newer`, sorted by path.
@@ -154,10 +146,8 @@ impl Settings {
         let mut latest = before.clone();
         latest.extend(&after);
         let change = |(path, latest): (&str, &Setting)| {
-            let [old, new] = [&before, &after].map(|all| {
-                all.get(path)
-                    .map(|setting| (&setting.value, setting.secret))
-            });
+            let [old, new] = [&before, &after].map(|all| all.get(path));
+            let [old, new] = [old, new].map(|side| side.map(|side| (&side.value, side.secret)));
             (old != new).then(|| Change {
                 path: path.to_owned(),
                 before: old.map(|(value, _)| value.clone()),
@@ -181,11 +171,8 @@ fn masked(value: &Json) -> Json {
 /// Hashes a secret with a salt of this process, so that the result is useless elsewhere.
 fn digest(secret: impl AsRef<[u8]>) -> [u8; 32] {
     static SALT: LazyLock<[u8; 32]> = LazyLock::new(rand::random);
-    Sha256::new()
-        .chain_update(*SALT)
-        .chain_update(secret)
-        .finalize()
-        .into()
+    let salted = Sha256::new_with_prefix(*SALT);
+    salted.chain_update(secret).finalize().into()
 }
 
 /// Reports error E090 for each change to the process itself that needs a restart.
@@ -194,14 +181,8 @@ fn digest(secret: impl AsRef<[u8]>) -> [u8; 32] {
 #[must_use]
 pub fn needs_restart(changes: &[Change]) -> Diagnostics {
     let mut out = Diagnostics::default();
-    for Change {
-        path,
-        before,
-        after,
-        location,
-        ..
-    } in changes
-    {
+    for change in changes {
+        let (path, before, after) = (&change.path, &change.before, &change.after);
         let is_fixed = |key: &&str| path == key || (key.ends_with('.') && path.starts_with(key));
         let has_items =
             |list: &Option<Json>| list.as_ref().is_some_and(|list| list.get(0).is_some());
@@ -212,12 +193,8 @@ pub fn needs_restart(changes: &[Change]) -> Diagnostics {
         } else {
             continue;
         };
-        out.error(
-            "E090",
-            location,
-            message,
-            "restart the gateway, or undo the change",
-        );
+        let help = "restart the gateway, or undo the change";
+        out.error("E090", &change.location, message, help);
     }
     out
 }

@@ -9,6 +9,7 @@ use smart_default::SmartDefault;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 use weida_bridge::config::{Count, Diagnostics, FilePath, GIB, KIB, MIB, Ratio, Section, Size};
+use weida_bridge::report;
 
 use super::names::warn_unused;
 
@@ -172,86 +173,56 @@ pub(super) fn read(
     let section = root.section("telemetry");
     let TelemetryTable { log, audit, otlp } = section.parse(out).unwrap_or_default();
     if let Err(error) = parse_log_filter(&log.level) {
-        let help = "write `level = \"info\"`, or a filter such as `\"info,weida_gateway=debug\"`";
-        out.error(
-            "E008",
-            section.value("log.level"),
-            format!("invalid log level: {error}"),
-            help,
-        );
+        report!(out, error "E008" at section.value("log.level"), "invalid log level: {error}";
+            help: "write `level = \"info\"`, or a filter such as `\"info,weida_gateway=debug\"`");
     }
-    let rate = log
-        .rate_limit_per_site
-        .strip_suffix("/s")
-        .and_then(|lines| lines.parse().ok());
+    let rate = log.rate_limit_per_site.strip_suffix("/s");
+    let rate = rate.and_then(|lines| lines.parse().ok());
     let lines_per_second = rate.filter(|lines| *lines > 0).unwrap_or_else(|| {
-        let message = format!("{:?} is not a rate", log.rate_limit_per_site);
-        let help = "write at least one line per second, as in `rate_limit_per_site = \"10/s\"`";
-        out.error(
-            "E008",
-            section.value("log.rate_limit_per_site"),
-            message,
-            help,
-        );
+        report!(out, error "E008" at section.value("log.rate_limit_per_site"),
+            "{:?} is not a rate", log.rate_limit_per_site;
+            help: "write at least one line per second, as in `rate_limit_per_site = \"10/s\"`");
         LINES_PER_SECOND
     });
     let to = if audit.file == "stderr" {
-        warn_unused(
-            &section.section("audit"),
-            &["rotate_bytes", "keep"],
-            "on `stderr`",
-            out,
-        );
+        let keys = ["rotate_bytes", "keep"];
+        warn_unused(&section.section("audit"), &keys, "on `stderr`", out);
         AuditTo::Stderr
     } else {
         AuditTo::File(data_dir.join(audit.file))
     };
-    let otlp = collector(&otlp, &section.section("otlp"), out);
-    (
-        Telemetry {
-            format: log.format,
-            level: log.level,
-            lines_per_second,
-            otlp,
-        },
-        AuditSettings {
-            to,
-            rotate_bytes: audit.rotate_bytes.as_u64(),
-            keep: audit.keep.get(),
-        },
-    )
+    let telemetry = Telemetry {
+        format: log.format,
+        level: log.level,
+        lines_per_second,
+        otlp: collector(&otlp, &section.section("otlp"), out),
+    };
+    let audit = AuditSettings {
+        to,
+        rotate_bytes: audit.rotate_bytes.as_u64(),
+        keep: audit.keep.get(),
+    };
+    (telemetry, audit)
 }
 
 fn collector(table: &OtlpTable, section: &Section, out: &mut Diagnostics) -> Option<Otlp> {
     if !section.has("endpoint") {
-        warn_unused(
-            section,
-            &["protocol", "sample_ratio", "ca_file"],
-            "without `endpoint`",
-            out,
-        );
+        let keys = ["protocol", "sample_ratio", "ca_file"];
+        warn_unused(section, &keys, "without `endpoint`", out);
     }
     if table.endpoint.is_empty() {
         return None;
     }
     let Some(endpoint) = table.endpoint.parse().ok().filter(is_collector_url) else {
-        let help = "write `http://HOST:PORT` or `https://HOST:PORT`, without a login or a query";
-        out.error(
-            "E008",
-            section.value("endpoint"),
-            "`endpoint` is not a collector's URL",
-            help,
-        );
+        report!(out, error "E008" at section.value("endpoint"),
+            "`endpoint` is not a collector's URL";
+            help: "write `http://HOST:PORT` or `https://HOST:PORT`, without a login or a query");
         return None;
     };
     if table.ca_file.is_some() && endpoint.scheme_str() != Some("https") {
-        let help = "start `endpoint` with `https://`, or remove `ca_file`";
-        out.error(
-            "E008",
-            section.value("ca_file"),
-            "`ca_file` has no effect without TLS",
-            help,
-        );
+        report!(out, error "E008" at section.value("ca_file"),
+            "`ca_file` has no effect without TLS";
+            help: "start `endpoint` with `https://`, or remove `ca_file`");
         return None;
     }
     if let Some(file) = &table.ca_file {
@@ -267,10 +238,8 @@ fn collector(table: &OtlpTable, section: &Section, out: &mut Diagnostics) -> Opt
 
 fn is_collector_url(url: &Uri) -> bool {
     let host = url.host().unwrap_or_default();
-    let port = url
-        .port_u16()
-        .map(|port| format!(":{port}"))
-        .unwrap_or_default();
+    let port = url.port_u16().map(|port| format!(":{port}"));
+    let port = port.unwrap_or_default();
     matches!(url.scheme_str(), Some("http" | "https"))
         && !host.is_empty()
         // This excludes a login and an invalid port.

@@ -58,9 +58,8 @@ pub fn tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
     };
     let lines = text.lines().zip(1..);
     let lines = lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
-    let tokens: Vec<_> = lines
-        .map(|(line, number)| parse(line).ok_or(number))
-        .collect::<Result<_, usize>>()?;
+    let tokens = lines.map(|(line, number)| parse(line).ok_or(number));
+    let tokens: Vec<_> = tokens.collect::<Result<_, usize>>()?;
     if tokens.is_empty() {
         Err(1)
     } else {

@@ -82,7 +82,7 @@ pub(super) async fn run(
             error = gateway.topology.panicked() => {
                 error!(code = "LIF011", %error, "task panicked");
                 failed.cancel();
-                let timeout = gateway.config.gateway.drain_timeout;
+                let timeout = gateway.config.gateway.drain_timeout.get();
                 return Stop::Drain(Some(timeout.min(DRAIN_AFTER_PANIC)));
             }
             action = signals.next() => match action {

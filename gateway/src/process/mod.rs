@@ -238,7 +238,7 @@ async fn run(
     tracer.configure(config.telemetry.otlp.as_ref());
     state.set_tracer(Arc::clone(&tracer));
     let mut exporter = Scope::new(&CancellationToken::new(), LAST_SPANS_TIMEOUT);
-    let name = Arc::clone(&config.gateway.name);
+    let name = Arc::clone(&config.settings.name);
     exporter.spawn(Arc::clone(&tracer).export(name, exporter.token().clone()));
 
     let process = Arc::new(Process {
@@ -307,7 +307,7 @@ fn create_state(
     let (data_dir, first) = (&config.gateway.data_dir, previous.unwrap_or(fingerprint));
     let id = identity::gateway_id(data_dir, first, previous.is_none()).map_err(storage_failure)?;
 
-    let state = State::new(Arc::clone(&config.gateway.name), fingerprint, metrics);
+    let state = State::new(Arc::clone(&config.settings.name), fingerprint, metrics);
     state.set_audit(Audit::open(&config.audit).map_err(storage_failure)?);
     if let Some(previous) = previous.filter(|previous| *previous != fingerprint) {
         let keys =
@@ -389,10 +389,10 @@ async fn shut_down(
             None
         }
     };
-    let timeout = within.unwrap_or(settings.drain_timeout);
+    let timeout = within.unwrap_or_else(|| settings.drain_timeout.get());
     manager.stopping();
     info!(code = "LIF002", ?timeout, "draining");
-    let delay = drain_delay(settings.drain_delay, within);
+    let delay = drain_delay(settings.drain_delay.get(), within);
     let mut drain = pin!(gateway.topology.into_shutdown().run(timeout, delay, abort));
     // `/livez` and the watchdog must not take a drain for a dead process.
     let mut ticks = tokio::time::interval(TICK);

@@ -38,7 +38,8 @@ pub(super) async fn open(
         .await
         .map_err(to_error)?;
     let tenants = config.tenants.iter();
-    let quotas = tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?)));
+    let quotas =
+        tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.as_u64())));
     let routes = routes
         .durable(is_durable)
         .remembering(config.store.replay_window)

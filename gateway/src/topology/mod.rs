@@ -117,7 +117,12 @@ impl Topology {
             let routes = registry.upgrade();
             routes.map_or_else(Vec::new, |routes| routes.orphaned_spools())
         });
-        let scope = || Scope::new(&CancellationToken::new(), config.gateway.drain_timeout);
+        let scope = || {
+            Scope::new(
+                &CancellationToken::new(),
+                config.gateway.drain_timeout.get(),
+            )
+        };
         Self {
             state,
             routes,

@@ -44,7 +44,7 @@ pub struct Prepared {
 #[derive(Debug)]
 pub struct PrepareError {
     /// The component that failed, unless a password file did.
-    component: Option<AnySpec>,
+    component: Option<Box<AnySpec>>,
     error: ComponentError,
 }
 
@@ -91,7 +91,7 @@ impl Planner {
                 Err(error) => error,
             };
             // A component that was already out of service must not block other changes.
-            let is_cause = |spec: &&AnySpec| error.component.as_ref() == Some(*spec);
+            let is_cause = |spec: &&AnySpec| error.component.as_deref() == Some(*spec);
             let Some(index) = retried.iter().position(is_cause) else {
                 return Err(error);
             };
@@ -267,7 +267,7 @@ impl Prepared {
 impl PrepareError {
     fn new(component: &AnySpec, error: ComponentError) -> Self {
         Self {
-            component: Some(component.clone()),
+            component: Some(Box::new(component.clone())),
             error,
         }
     }

@@ -95,9 +95,9 @@ impl RouteRegistry {
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
         let rates = config.tenants.iter().filter_map(|tenant| {
-            let per_second = tenant.messages_per_second?;
+            let per_second = tenant.messages_per_second?.as_u32();
             let burst = (per_second / 10).max(3);
-            let limiter = RateLimiter::new(Rate { per_second, burst });
+            let limiter = (per_second > 0).then(|| RateLimiter::new(Rate { per_second, burst }))?;
             Some((Arc::clone(&tenant.name), Arc::new(limiter)))
         });
         Arc::new(Self {
@@ -226,7 +226,7 @@ impl RouteRegistry {
             }
             let successors = table.all().iter().filter(|new| new.replaces(old));
             let successors: Vec<_> = successors.map(|new| new.ends().clone()).collect();
-            let (route, drain_timeout) = (Arc::clone(old), config.gateway.drain_timeout);
+            let (route, drain_timeout) = (Arc::clone(old), config.gateway.drain_timeout.get());
             let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));

@@ -7,9 +7,9 @@ use weida_bridge::adapter::{
     Rejections, SinkCaps, SourceCaps, Streaming, Support, Task, WatchedCounter,
 };
 use weida_bridge::auth::PrincipalKind;
-use weida_bridge::config::{Bind, Diagnostics, ListenerConfig};
+use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA};
+use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
 use weida_core::validate_endpoint_path;
 
 use super::component::WeidaComponent;
@@ -56,9 +56,9 @@ impl Adapter for WeidaAdapter {
         if let Some(path) = &instance.options.acl_query_path
             && let Err(error) = validate_endpoint_path(path)
         {
-            let message = format!("{path:?} is not a weida path: {error}");
-            let help = "write a path that starts with `/`: `acl_query_path = \"/may-i\"`";
-            out.error("E032", section.value("acl_query_path"), message, help);
+            report!(out, error "E032" at section.value("acl_query_path"),
+                "{path:?} is not a weida path: {error}";
+                help: "write a path that starts with `/`: `acl_query_path = \"/may-i\"`");
         }
         InstanceCaps {
             addresses: Vec::from_iter(Bind::check(&instance.common.bind, false, section, out)),
@@ -101,14 +101,11 @@ impl Adapter for WeidaAdapter {
         let (pattern, binds) = (source.pattern(), source.path().is_some());
         source.pattern = Some(pattern);
         source.check_topic(cx.section, out);
+        let filters = source.filters();
         let caps = SourceCaps {
             node: check_address(&mut source.weida, binds, cx, out),
             address: Some(source.weida.clone()),
-            filters: source
-                .filters()
-                .iter()
-                .map(|filter| filter.as_str().to_owned())
-                .collect(),
+            filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
             ..SourceCaps::new(&WEIDA)
         };
         match pattern {
@@ -199,7 +196,7 @@ pub(super) struct BoundEnd<'a> {
     pub(super) path: &'a str,
     /// `None` for a publisher.
     pub(super) pattern: Option<SourcePattern>,
-    section: &'a weida_bridge::config::Section,
+    section: &'a Section,
 }
 
 pub(super) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
@@ -230,49 +227,36 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
         let mut listeners = spec.instances.iter();
         let queried =
             listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
-        let message = match (
-            queried,
-            ends[..index].iter().find(|first| first.path == path),
-        ) {
+        let first = ends[..index].iter().find(|first| first.path == path);
+        let message = match (queried, first.map(|first| (first.route, first.pattern))) {
             (Some(listener), _) => format!("{path} is the `acl_query_path` of `{}`", listener.name),
-            (None, Some(first)) if first.pattern != end.pattern => {
-                format!("route `{}` binds {path} with another pattern", first.route)
+            (None, Some((route, pattern))) if pattern != end.pattern => {
+                format!("route `{route}` binds {path} with another pattern")
             }
-            (None, Some(first)) if first.pattern.is_some() => {
-                format!(
-                    "route `{}` already receives what peers send to {path}",
-                    first.route
-                )
+            (None, Some((route, Some(_)))) => {
+                format!("route `{route}` already receives what peers send to {path}")
             }
             (None, _) => continue,
         };
-        out.error(
-            "E034",
-            end.section.value("weida"),
-            message,
-            "choose another path for this route",
-        );
+        let help = "choose another path for this route";
+        out.error("E034", end.section.value("weida"), message, help);
     }
 }
 
 /// Checks the filters of the routes that share the connection to one publisher.
 fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
     let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
-    for source in spec
-        .sources
-        .iter()
-        .filter(|source| source.config.path().is_none())
-    {
+    let sources = spec.sources.iter();
+    for source in sources.filter(|source| source.config.path().is_none()) {
         let url = &source.config.weida;
         let filters = by_url.entry(url).or_default();
         let did_fit = filters.len() <= MAX_FILTERS;
         filters.extend(source.config.filters());
         if did_fit && filters.len() > MAX_FILTERS {
-            let message = format!(
-                "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the publisher would close their connection"
-            );
-            let help = "combine filters with wildcards, or publish some topics at a second path";
-            out.error("E043", source.section.value("topic"), message, help);
+            report!(out, error "E043" at source.section.value("topic"),
+                "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the \
+                 publisher would close their connection";
+                help: "combine filters with wildcards, or publish some topics at a second path");
         }
     }
 }
@@ -280,18 +264,13 @@ fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
 fn check_acl(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for rule in &spec.acl {
-        let mut listeners = spec
-            .instances
-            .iter()
-            .filter(|listener| rule.applies_to(&listener.name));
-        let open = listeners.find(|listener| !listener.options.require_client_identity);
+        let open = spec.instances.iter().find(|listener| {
+            rule.applies_to(&listener.name) && !listener.options.require_client_identity
+        });
         if let Some(listener) = open.filter(|_| rule.rate.is_some()) {
-            let message = format!(
-                "`{}` cannot tell its peers apart to limit their rate",
-                listener.name
-            );
-            let help = "set `listener` to an MQTT listener in this rule, or remove `rate`";
-            out.error("E024", rule.section.key("rate"), message, help);
+            report!(out, error "E024" at rule.section.key("rate"),
+                "`{}` cannot tell its peers apart to limit their rate", listener.name;
+                help: "set `listener` to an MQTT listener in this rule, or remove `rate`");
         }
         // The paths of a rule for all listeners may be topics of another protocol.
         if rule.listener.is_none() {
@@ -304,9 +283,9 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
             let fits = |end: &&BoundEnd<'_>| end.pattern.is_some() == (key == "publish");
             for (index, path) in paths.iter().enumerate() {
                 if path.starts_with('/') && !ends.iter().filter(fits).any(|end| end.path == path) {
-                    let help = "write the whole path of a route, or remove this entry";
-                    let message = format!("no route {verb} at {path}");
-                    out.warning("W010", rule.section.item(key, index), message, help);
+                    report!(out, warning "W010" at rule.section.item(key, index),
+                        "no route {verb} at {path}";
+                        help: "write the whole path of a route, or remove this entry");
                 }
             }
         }

@@ -5,9 +5,13 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::adapter::{EndContext, GraphNode};
 use weida_bridge::config::{Diagnostics, OneOrMany, Section};
+use weida_bridge::report;
 use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
 
 use super::adapter::WeidaAdapter;
+
+const FILTER_SYNTAX: &str =
+    "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
 
 /// The keys of a weida listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
@@ -88,10 +92,8 @@ impl SourceConfig {
 
     /// Returns the valid filters, or `#` if there are none.
     pub(super) fn filters(&self) -> Vec<Filter> {
-        let written = self.topic.iter().flat_map(|topics| topics.iter());
-        let mut filters: Vec<_> = written
-            .filter_map(|text| Filter::new(text.clone()).ok())
-            .collect();
+        let written = self.topic.iter().flatten();
+        let mut filters = Vec::from_iter(written.filter_map(|text| Filter::new(text.clone()).ok()));
         if filters.is_empty() {
             filters.extend(Filter::new("#"));
         }
@@ -101,30 +103,25 @@ impl SourceConfig {
     pub(super) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
         let Some(topics) = &self.topic else { return };
         if self.path().is_some() {
-            let message = "`topic` has no effect: peers choose what they send to a path";
-            let help = "remove `topic`, and give each kind of message its own path";
-            return out.error("E031", section.key("topic"), message, help);
+            return report!(out, error "E031" at section.key("topic"),
+                "`topic` has no effect: peers choose what they send to a path";
+                help: "remove `topic`, and give each kind of message its own path");
         }
         if topics.is_empty() {
-            let help = "remove `topic` to subscribe to everything";
-            out.error("E035", section.value("topic"), "`topic` is empty", help);
+            report!(out, error "E035" at section.value("topic"), "`topic` is empty";
+                help: "remove `topic` to subscribe to everything");
         }
         for (index, text) in topics.iter().enumerate() {
-            let translated = translate_wildcards(text).map(|filter| format!("write {filter:?}"));
-            let location = section.item("topic", index);
-            match (Filter::new(text.clone()), translated) {
-                (Err(error), help) => {
-                    let syntax = "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
-                    let message = format!("{text:?} is not a weida filter: {error}");
-                    out.error("E035", location, message, help.as_deref().unwrap_or(syntax));
-                }
-                (Ok(_), Some(help)) => {
-                    let message = format!(
-                        "{text:?} looks like another protocol's filter; weida's wildcards are `*` and `#`"
-                    );
-                    out.warning("W022", location, message, help);
-                }
-                (Ok(_), None) => {}
+            let help = translate_wildcards(text).map(|filter| format!("write {filter:?}"));
+            if let Err(error) = Filter::new(text.clone()) {
+                report!(out, error "E035" at section.item("topic", index),
+                    "{text:?} is not a weida filter: {error}";
+                    help: "{}", help.as_deref().unwrap_or(FILTER_SYNTAX));
+            } else if let Some(help) = help {
+                report!(out, warning "W022" at section.item("topic", index),
+                    "{text:?} looks like another protocol's filter; weida's wildcards are `*` and \
+                     `#`";
+                    help: "{help}");
             }
         }
     }
@@ -133,13 +130,12 @@ impl SourceConfig {
 /// Returns the weida spelling of an MQTT or NATS filter with wildcards.
 fn translate_wildcards(text: &str) -> Option<String> {
     let is_mqtt = text.split('/').any(|level| matches!(level, "+" | "#"));
-    let levels = text
-        .split(if is_mqtt { '/' } else { '.' })
-        .map(|level| match level {
-            "+" => "*",
-            ">" => "#",
-            other => other,
-        });
+    let separator = if is_mqtt { '/' } else { '.' };
+    let levels = text.split(separator).map(|level| match level {
+        "+" => "*",
+        ">" => "#",
+        other => other,
+    });
     let translated = levels.collect::<Vec<_>>().join(".");
     (translated != text && Filter::new(translated.clone()).is_ok()).then_some(translated)
 }
@@ -167,94 +163,73 @@ pub(super) fn check_address(
     out: &mut Diagnostics,
 ) -> GraphNode {
     let pattern = cx.section.text("pattern").unwrap_or_default();
-    let checked = if address.contains(['{', '}']) {
-        let help = "write a fixed path, and put the template in the destination's `topic`";
-        Err((
-            "E036",
-            "a weida path cannot be a template".to_owned(),
-            help.to_owned(),
-        ))
+    let location = cx.section.value("weida");
+    if address.contains(['{', '}']) {
+        report!(out, error "E036" at location, "a weida path cannot be a template";
+            help: "write a fixed path, and put the template in the destination's `topic`");
     } else if binds && is_url(address) {
-        let message = format!("pattern \"{pattern}\" serves a path of this gateway, not a URL");
-        let help = "write a path such as `weida = \"/events\"`, or remove `pattern`";
-        Err(("E032", message, help.to_owned()))
+        report!(out, error "E032" at location,
+            "pattern \"{pattern}\" serves a path of this gateway, not a URL";
+            help: "write a path such as `weida = \"/events\"`, or remove `pattern`");
     } else if !binds && address.starts_with('/') {
-        let message = format!("pattern \"{pattern}\" connects to a peer and needs its URL");
-        let help = format!(
-            "write `weida = \"weida://sha256:HEX@HOST:PORT{address}\"`, or remove `pattern`"
-        );
-        Err(("E032", message, help))
-    } else if binds {
-        check_path(address, cx)
+        report!(out, error "E032" at location,
+            "pattern \"{pattern}\" connects to a peer and needs its URL";
+            help: "write `weida = \"weida://sha256:HEX@HOST:PORT{address}\"`, or remove `pattern`");
+    } else if !binds {
+        return check_url(address, cx, out);
+    } else if let Err(error) = validate_endpoint_path(address) {
+        report!(out, error "E032" at location, "{address:?} is not a weida path: {error}";
+            help: "write a path that starts with `/`, such as `weida = \"/events\"`");
+    } else if cx.instances.is_empty() {
+        report!(out, error "E033" at location, "no weida listener serves {address}";
+            help: "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and \
+                   `bind = \"127.0.0.1:7443\"`");
     } else {
-        check_url(address, cx)
-    };
-    checked.unwrap_or_else(|(code, message, help)| {
-        out.error(code, cx.section.value("weida"), message, help);
-        GraphNode::Unknown
-    })
+        return local_node(address);
+    }
+    GraphNode::Unknown
 }
-
-/// A node, or the code, message and help of an error.
-type Checked = Result<GraphNode, (&'static str, String, String)>;
 
 fn local_node(path: &str) -> GraphNode {
     GraphNode::Local(format!("weida {path}"))
 }
 
-fn check_path(path: &str, cx: &EndContext<'_, WeidaAdapter>) -> Checked {
-    if let Err(error) = validate_endpoint_path(path) {
-        let help = "write a path that starts with `/`, such as `weida = \"/events\"`";
-        return Err((
-            "E032",
-            format!("{path:?} is not a weida path: {error}"),
-            help.to_owned(),
-        ));
+fn check_url(
+    url: &mut String,
+    cx: &EndContext<'_, WeidaAdapter>,
+    out: &mut Diagnostics,
+) -> GraphNode {
+    const HELP: &str = "write `weida = \"weida://sha256:HEX@HOST:PORT/path\"`";
+    let location = cx.section.value("weida");
+    let is_trust_empty = cx.scope.settings.identity.trust.is_empty();
+    match (url.split_once("://"), EndpointAddr::parse(url)) {
+        (Some((scheme, _)), _) if scheme != weida_core::SCHEME => {
+            let is_local = matches!(scheme.trim_start_matches("weida+"), "unix" | "inproc");
+            let code = if is_local { "E004" } else { "E032" };
+            let message = format!("the gateway cannot connect to a `{scheme}` URL here");
+            out.error(code, location, message, HELP);
+        }
+        (_, Err(error)) => {
+            let mut message = error.to_string();
+            if !message.contains(&*url) {
+                message = format!("{url:?} is not a weida URL: {message}");
+            }
+            out.error("E032", location, message, HELP);
+        }
+        (_, Ok(address)) if address.peer.is_none() && is_trust_empty => {
+            report!(out, error "E081" at location,
+                "{url:?} can never be reached: it names no key, and `identity.trust` is empty";
+                help: "put the peer's fingerprint in the URL, as in `{}`, or add it to \
+                       `identity.trust`", url.replacen("://", "://sha256:HEX@", 1));
+        }
+        (_, Ok(address)) => {
+            *url = address.to_string();
+            let port = address.port.unwrap_or(DEFAULT_PORT);
+            let own = cx.scope.own_listener("weida", &address.host, port);
+            return own.map_or(GraphNode::Unknown, |_| local_node(&address.path));
+        }
     }
-    if cx.instances.is_empty() {
-        let help = "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and `bind = \"127.0.0.1:7443\"`";
-        return Err((
-            "E033",
-            format!("no weida listener serves {path}"),
-            help.to_owned(),
-        ));
-    }
-    Ok(local_node(path))
-}
-
-fn check_url(url: &mut String, cx: &EndContext<'_, WeidaAdapter>) -> Checked {
-    let help = || "write `weida = \"weida://sha256:HEX@HOST:PORT/path\"`".to_owned();
-    let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-    if let Some(scheme) = scheme.filter(|scheme| *scheme != weida_core::SCHEME) {
-        let is_local = matches!(scheme.trim_start_matches("weida+"), "unix" | "inproc");
-        let code = if is_local { "E004" } else { "E032" };
-        return Err((
-            code,
-            format!("the gateway cannot connect to a `{scheme}` URL here"),
-            help(),
-        ));
-    }
-    let address = EndpointAddr::parse(url).map_err(|error| match error.to_string() {
-        message if message.contains(&*url) => ("E032", message, help()),
-        message => (
-            "E032",
-            format!("{url:?} is not a weida URL: {message}"),
-            help(),
-        ),
-    })?;
-    if address.peer.is_none() && cx.scope.settings.identity.trust.is_empty() {
-        let message =
-            format!("{url:?} can never be reached: it names no key, and `identity.trust` is empty");
-        let named = url.replacen("://", "://sha256:HEX@", 1);
-        let help = format!(
-            "put the peer's fingerprint in the URL, as in `{named}`, or add it to `identity.trust`"
-        );
-        return Err(("E081", message, help));
-    }
-    *url = address.to_string();
-    let port = address.port.unwrap_or(DEFAULT_PORT);
-    let own = cx.scope.own_listener("weida", &address.host, port);
-    Ok(own.map_or(GraphNode::Unknown, |_| local_node(&address.path)))
+    GraphNode::Unknown
 }
 
 #[cfg(test)]

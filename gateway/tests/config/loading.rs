@@ -20,7 +20,7 @@ fn good(name: &str) -> Config {
 #[test]
 fn smallest_file_gets_every_default() {
     let config = good("smallest.toml");
-    assert_eq!(config.gateway.drain_timeout, Duration::from_secs(8));
+    assert_eq!(config.gateway.drain_timeout.get(), Duration::from_secs(8));
     assert_eq!(
         config.settings.identity.key_file,
         config.gateway.data_dir.join("identity.key")
@@ -37,7 +37,7 @@ fn smallest_file_gets_every_default() {
     );
     assert_eq!(route.route.timeout, Some(Duration::from_secs(10)));
     assert_eq!(route.overflow, Overflow::Block);
-    let defaults = defaults(&config.loaded);
+    let defaults = defaults(&config);
     let has = |end: &str| defaults.iter().any(|key| key.path.ends_with(end));
     assert!(has("gateway.drain_timeout") && has(".max_in_flight") && !has("gateway.data_dir"));
 }
@@ -46,7 +46,7 @@ fn smallest_file_gets_every_default() {
 fn values_of_a_file_with_old_names_take_effect() {
     let config = good("every-key.toml");
     assert_eq!(
-        (&*config.gateway.name, config.gateway.worker_threads),
+        (&*config.gateway.name, config.gateway.worker_threads.get()),
         ("plant-7", 2)
     );
     assert_eq!(config.settings.identity.trust.len(), 1);
@@ -190,7 +190,7 @@ fn environment_overrides_keys_under_old_and_new_names() {
     assert_eq!(
         (
             &*config.gateway.name,
-            config.gateway.drain_timeout.as_secs()
+            config.gateway.drain_timeout.get().as_secs()
         ),
         ("17", 30)
     );

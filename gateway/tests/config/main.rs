@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use weida_gateway::config::{Config, Diagnostics, Input, load_text};
 use weida_gateway::registry;
 
+mod acl;
 mod across;
 mod advice;
 mod amqp;

@@ -1,5 +1,7 @@
 //! Loop detection, conditions and header changes of routes between real adapters.
 
+#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;

@@ -114,7 +114,7 @@ impl Adapter for Lines {
         }
         for sink in &spec.sinks {
             ends.push(End::Sink(
-                sink.spec.sink_route(),
+                sink.spec.sink_route().into(),
                 cx.sink(&sink.spec.route.id)?,
             ));
         }
@@ -150,7 +150,7 @@ struct Client<'a> {
 
 enum End {
     Source(String, SourceHandle),
-    Sink(Route, SinkHandle),
+    Sink(Box<Route>, SinkHandle),
 }
 
 type Connection = BufReader<weida_net::Stream>;

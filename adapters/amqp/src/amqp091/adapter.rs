@@ -9,14 +9,15 @@ use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, MIB, format_size};
+use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, format_size};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{Adapter, ComponentContext, NamedLoss};
+use weida_bridge::{Adapter, ComponentContext, NamedLoss, report};
 
 use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
 use super::connector::{Connector, ConnectorConfig};
 use super::ends::{ExchangeSink, QueueSource};
-use crate::broker::{self, BrokerHandle, Proof};
+use crate::amqp10::client::Mechanism as Sasl;
+use crate::broker::{self, BrokerHandle};
 use crate::{check, reserved_routing_keys};
 
 /// The largest message that RabbitMQ 3 accepts by default.
@@ -46,11 +47,11 @@ impl Adapter for Amqp091Broker {
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let (amqp, section) = (&mut instance.options.amqp, &instance.section);
-        let proof = match amqp.mechanism {
-            Mechanism::Plain | Mechanism::AmqPlain => Proof::Password,
-            Mechanism::External => Proof::Certificate,
+        let sasl = match amqp.mechanism {
+            Mechanism::Plain | Mechanism::AmqPlain => Sasl::Plain,
+            Mechanism::External => Sasl::External,
         };
-        broker::check(&instance.common, proof, section, out);
+        broker::check(&instance.common, sasl, section, out);
         check::length(section, "amqp.connection_name", 1..=200, "E007", out);
         amqp.connection_name
             .get_or_insert_with(|| settings.name.to_string());
@@ -83,11 +84,8 @@ impl Adapter for Amqp091Broker {
         caps.namespace_header = Some("amqp.exchange");
         caps.filters = keys(source.bindings());
         // Templates cannot capture from a key with `#` in the middle.
-        if caps
-            .filters
-            .iter()
-            .any(|key| key.trim_end_matches('#').contains('#'))
-        {
+        let has_inner_wildcard = |key: &String| key.trim_end_matches('#').contains('#');
+        if caps.filters.iter().any(has_inner_wildcard) {
             caps.filters.clear();
         }
         if let Some(queue) = &source.declare {
@@ -120,11 +118,7 @@ impl Adapter for Amqp091Broker {
         }
         SinkCaps {
             template: sink.queue.clone().or_else(|| sink.topic.clone()),
-            template_key: if sink.queue.is_some() {
-                "queue"
-            } else {
-                "topic"
-            },
+            template_key: sink.queue.as_ref().map_or("topic", |_| "queue"),
             fixed_destination: sink.fixed_queue().is_some(),
             reserved: reserved_routing_keys(exchange),
             ack_only: sink.reply == Some(ReplyMode::None),
@@ -169,25 +163,19 @@ impl Adapter for Amqp091Broker {
             for sink in &spec.sinks {
                 check::request_is_sent_once(&sink.spec, out);
                 if sink.spec.sets_on_unroutable && !sink.config.mandatory {
-                    out.warning(
-                        "W015",
-                        sink.spec.section.key("on_unroutable"),
-                        "`on_unroutable` has no effect, because the broker returns no messages",
-                        "remove `mandatory = false` from `to`, or remove `on_unroutable`",
-                    );
+                    report!(out, warning "W015" at sink.spec.section.key("on_unroutable"),
+                        "`on_unroutable` has no effect, because the broker returns no messages";
+                        help: "remove `mandatory = false` from `to`, or remove `on_unroutable`");
                 }
             }
             let sources = spec.sources.iter().map(|source| &source.spec);
             for route in sources.chain(spec.sinks.iter().map(|sink| &sink.spec)) {
                 let size = route.route.max_message_bytes as u64;
                 if size > MAX_MESSAGE_BYTES {
-                    let (id, size) = (&route.route.id, format_size(size));
-                    out.error(
-                        "E007",
-                        route.section.value("max_message_bytes"),
-                        format!("route `{id}` allows {size}, but AMQP 0-9-1 ends allow 128MiB"),
-                        "set `max_message_bytes = \"128MiB\"` or less on this route",
-                    );
+                    report!(out, error "E007" at route.section.value("max_message_bytes"),
+                        "route `{}` allows {}, but AMQP 0-9-1 ends allow 128MiB",
+                        route.route.id, format_size(size);
+                        help: "set `max_message_bytes = \"128MiB\"` or less on this route");
                 }
             }
         }
@@ -222,10 +210,8 @@ impl Adapter for Amqp091Broker {
 }
 
 fn keys(bindings: Vec<super::Binding>) -> Vec<String> {
-    let keys = bindings
-        .into_iter()
-        .map(|binding| binding.routing_key.into());
-    keys.collect()
+    let keys = bindings.into_iter().map(|binding| binding.routing_key);
+    keys.map(String::from).collect()
 }
 
 /// Returns the default queue of a route that subscribes to an exchange. Each gateway has its own,
@@ -260,18 +246,10 @@ fn connector_config(
 fn check_channels(spec: &ComponentSpec<Amqp091Broker>, out: &mut Diagnostics) {
     let instance = spec.instance();
     let needed = connector_config(spec, "ID").channels();
-    if let Some(limit) = instance
-        .options
-        .amqp
-        .channel_max
-        .filter(|max| max.get() < needed)
-    {
-        let (name, limit) = (&instance.name, limit.get());
-        out.error(
-            "E007",
-            instance.section.value("amqp.channel_max"),
-            format!("the routes of `{name}` need {needed} channels, but `channel_max` is {limit}"),
-            "remove `channel_max`; the default is enough for all routes",
-        );
+    let limit = instance.options.amqp.channel_max.map(Count::get);
+    if let Some(limit) = limit.filter(|limit| *limit < needed) {
+        report!(out, error "E007" at instance.section.value("amqp.channel_max"),
+            "the routes of `{}` need {needed} channels, but `channel_max` is {limit}",
+            instance.name; help: "remove `channel_max`; the default is enough for all routes");
     }
 }

@@ -129,7 +129,7 @@ pub enum TopologyMode {
 }
 
 /// How the reply to a request returns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplyMode {
     /// Through RabbitMQ's direct reply-to.
@@ -138,6 +138,9 @@ pub enum ReplyMode {
     Exclusive,
     /// Not at all. The requester gets an empty reply once the broker has confirmed the request.
     None,
+    /// Through the queue in [`SinkConfig::reply_queue`].
+    #[serde(skip)]
+    Queue(Box<str>),
 }
 
 /// The properties of a queue.

@@ -1,7 +1,7 @@
 //! Checks the `from` and `to` tables, and resolves them into what a route does at the broker.
 
-use weida_bridge::Route;
 use weida_bridge::config::{Diagnostics, Section};
+use weida_bridge::{Route, report};
 
 use super::config::{
     Exchange, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
@@ -72,7 +72,7 @@ pub struct ExchangeSink {
     /// Whether a confirmed persistent message is on stable storage.
     pub stored: bool,
     /// How replies return, on a request route.
-    pub reply: ReplyVia,
+    pub reply: ReplyMode,
 }
 
 impl ExchangeSink {
@@ -98,27 +98,12 @@ impl ExchangeSink {
             mandatory: config.mandatory,
             in_flight,
             stored: config.stores(),
-            reply: match (&config.reply_queue, config.reply) {
-                (Some(queue), _) => ReplyVia::Queue(queue.as_str().into()),
-                (None, Some(ReplyMode::Direct) | None) => ReplyVia::Direct,
-                (None, Some(ReplyMode::Exclusive)) => ReplyVia::Exclusive,
-                (None, Some(ReplyMode::None)) => ReplyVia::None,
+            reply: match &config.reply_queue {
+                Some(queue) => ReplyMode::Queue(queue.as_str().into()),
+                None => config.reply.clone().unwrap_or(ReplyMode::Direct),
             },
         }
     }
-}
-
-/// Where a sink receives replies.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplyVia {
-    /// See [`ReplyMode::Direct`].
-    Direct,
-    /// See [`ReplyMode::Exclusive`].
-    Exclusive,
-    /// See [`SinkConfig::reply_queue`].
-    Queue(Box<str>),
-    /// See [`ReplyMode::None`].
-    None,
 }
 
 impl SourceConfig {
@@ -138,19 +123,17 @@ impl SourceConfig {
         if is_stream && self.declare.is_none() {
             queue.kind = QueueKind::Stream;
         }
-        let mode = self
-            .topology
-            .unwrap_or(match (&self.declare, &self.exchange) {
-                (Some(_), _) => TopologyMode::Declare,
-                (None, None) if is_stream => TopologyMode::Passive,
-                (None, _) => TopologyMode::IfMissing,
-            });
+        let default_mode = match (&self.declare, &self.exchange) {
+            (Some(_), _) => TopologyMode::Declare,
+            (None, None) if is_stream => TopologyMode::Passive,
+            (None, _) => TopologyMode::IfMissing,
+        };
         let declared = Declared {
             exchanges: Vec::new(),
             queues: vec![queue],
             bindings: self.bindings(),
         };
-        Topology::new(mode, declared)
+        Topology::new(self.topology.unwrap_or(default_mode), declared)
     }
 
     pub(super) fn check(&self, section: &Section, out: &mut Diagnostics) {
@@ -163,20 +146,13 @@ impl SourceConfig {
         let is_server_named =
             self.queue.is_some() && matches!(self.topology(), Topology::Declare(_));
         if self.exchange.is_none() && section.has("topic") {
-            out.error(
-                "E009",
-                section.key("topic"),
-                "`topic` holds binding keys, but there is no `exchange` to bind to",
-                "add `exchange = \"amq.topic\"` or the name of another exchange to `from`",
-            );
+            report!(out, error "E009" at section.key("topic"),
+                "`topic` holds binding keys, but there is no `exchange` to bind to";
+                help: "add `exchange = \"amq.topic\"` or the name of another exchange to `from`");
         } else if self.queue_name().is_empty() && !is_server_named {
-            out.error(
-                "E009",
-                section.key("queue"),
-                "the source names no queue",
-                "set `queue = \"NAME\"` in `from`, or subscribe to an exchange with \
-                 `exchange = \"amq.topic\", topic = \"#\"`",
-            );
+            report!(out, error "E009" at section.key("queue"), "the source names no queue";
+                help: "set `queue = \"NAME\"` in `from`, or subscribe to an exchange with \
+                       `exchange = \"amq.topic\", topic = \"#\"`");
         }
     }
 }
@@ -247,82 +223,59 @@ impl SinkConfig {
         if let Some(bind) = &self.bind {
             check_wildcards(&bind.key, "bind.key", section, out);
         }
-        if let Some((code, key, message, help)) = self.destination_error() {
-            out.error(code, section.key(key), message, help);
-        } else if let (Some(_), Some(properties)) = (self.fixed_queue(), &self.declare) {
-            section.reject(&["declare.alternate_exchange"], "a queue", out);
-            if let (None, Some(kind)) = (queue_kind(properties), &properties.kind) {
-                let message = format!("{kind:?} is not a queue type");
-                let help = "set `type` to \"classic\", \"quorum\" or \"stream\"";
-                out.error("E008", section.value("declare.type"), message, help);
-            }
-        }
+        self.check_destination(section, out);
         if self.sink_durability == Some(Durability::Stored) && !self.persistent {
-            out.error(
-                "E041",
-                section.value("sink_durability"),
-                "the broker does not store a message that is not persistent",
-                "remove `persistent = false`, or remove `sink_durability`",
-            );
+            report!(out, error "E041" at section.value("sink_durability"),
+                "the broker does not store a message that is not persistent";
+                help: "remove `persistent = false`, or remove `sink_durability`");
         }
         if self.reply.is_some() && self.reply_queue.is_some() {
-            let message = "`reply` and `reply_queue` both select how replies return";
-            out.error("E041", section.key("reply"), message, "remove `reply`");
+            report!(out, error "E041" at section.key("reply"),
+                "`reply` and `reply_queue` both select how replies return"; help: "remove `reply`");
         }
     }
 
-    /// Returns the code, key, message and help if the keys do not name one destination.
-    fn destination_error(&self) -> Option<(&'static str, &'static str, &'static str, String)> {
-        let (exchange, topic) = (self.exchange_name(), self.topic.as_deref());
-        let declares = self.topology().declared().is_some();
-        Some(match self.queue.as_deref() {
-            None if self.exchange.is_none() => (
-                "E009",
-                "exchange",
-                "the destination names no queue and no exchange",
-                match topic {
-                    Some(_) => "add `exchange = \"amq.topic\"` or another exchange to `to`",
-                    None => "add `queue = \"NAME\"` or `exchange = \"NAME\"` to `to`",
-                }
-                .to_owned(),
-            ),
-            Some(queue) if !exchange.is_empty() => (
-                "E031",
-                "queue",
-                "a route publishes either to a queue or to an exchange",
-                format!(
-                    "remove `exchange`, or replace `queue` with `bind = {{ queue = {queue:?} }}`"
-                ),
-            ),
-            Some(_) if topic.is_some() => (
-                "E045",
-                "topic",
-                "messages for a `queue` have its name as their routing key",
-                "remove this key; the header `x-weida-topic` carries the topic".to_owned(),
-            ),
-            Some(queue) if queue.contains(['{', '}']) => (
-                "E036",
-                "queue",
-                "`queue` is a fixed name and cannot have placeholders",
-                format!(
-                    "to choose among existing queues, replace `queue` with `exchange = \"\", \
-                     topic = {queue:?}`"
-                ),
-            ),
-            _ if exchange.is_empty() && self.bind.is_some() => (
-                "E031",
-                "bind",
-                "queues cannot be bound to the default exchange",
-                "remove `bind`".to_owned(),
-            ),
-            _ if exchange.is_empty() && declares && self.fixed_queue().is_none() => (
-                "E031",
-                "exchange",
-                "the gateway cannot declare a queue whose name depends on the message",
-                "replace `exchange` and the routing key with `queue = \"NAME\"`".to_owned(),
-            ),
-            _ => return None,
-        })
+    /// Checks that the keys name one destination, and that `declare` fits it.
+    fn check_destination(&self, section: &Section, out: &mut Diagnostics) {
+        let (has_exchange, queue) = (!self.exchange_name().is_empty(), self.queue.as_deref());
+        if queue.is_none() && self.exchange.is_none() {
+            let missing = match self.topic {
+                Some(_) => "`exchange = \"amq.topic\"` or another exchange",
+                None => "`queue = \"NAME\"` or `exchange = \"NAME\"`",
+            };
+            report!(out, error "E009" at section.key("exchange"),
+                "the destination names no queue and no exchange"; help: "add {missing} to `to`");
+        } else if has_exchange {
+            if let Some(queue) = queue {
+                report!(out, error "E031" at section.key("queue"),
+                    "a route publishes either to a queue or to an exchange";
+                    help: "remove `exchange`, or replace `queue` with \
+                           `bind = {{ queue = {queue:?} }}`");
+            }
+        } else if queue.is_some() && self.topic.is_some() {
+            report!(out, error "E045" at section.key("topic"),
+                "messages for a `queue` have its name as their routing key";
+                help: "remove this key; the header `x-weida-topic` carries the topic");
+        } else if let Some(queue) = queue.filter(|queue| queue.contains(['{', '}'])) {
+            report!(out, error "E036" at section.key("queue"),
+                "`queue` is a fixed name and cannot have placeholders";
+                help: "to choose among existing queues, replace `queue` with `exchange = \"\", \
+                       topic = {queue:?}`");
+        } else if self.bind.is_some() {
+            report!(out, error "E031" at section.key("bind"),
+                "queues cannot be bound to the default exchange"; help: "remove `bind`");
+        } else if self.fixed_queue().is_none() && self.topology().declared().is_some() {
+            report!(out, error "E031" at section.key("exchange"),
+                "the gateway cannot declare a queue whose name depends on the message";
+                help: "replace `exchange` and the routing key with `queue = \"NAME\"`");
+        } else if let (Some(_), Some(properties)) = (self.fixed_queue(), &self.declare) {
+            section.reject(&["declare.alternate_exchange"], "a queue", out);
+            if let (None, Some(kind)) = (queue_kind(properties), &properties.kind) {
+                report!(out, error "E008" at section.value("declare.type"),
+                    "{kind:?} is not a queue type";
+                    help: "set `type` to \"classic\", \"quorum\" or \"stream\"");
+            }
+        }
     }
 }
 
@@ -336,10 +289,8 @@ fn queue_kind(properties: &Exchange) -> Option<QueueKind> {
 }
 
 fn bindings(exchange: &str, queue: &str, keys: &[String]) -> Vec<Binding> {
-    let keys = keys
-        .iter()
-        .map(String::as_str)
-        .chain(keys.is_empty().then_some("#"));
+    let everything = keys.is_empty().then_some("#");
+    let keys = keys.iter().map(String::as_str).chain(everything);
     keys.map(|key| Binding::new(exchange, queue, key)).collect()
 }
 
@@ -347,9 +298,9 @@ fn bindings(exchange: &str, queue: &str, keys: &[String]) -> Vec<Binding> {
 fn check_mode(mode: Option<TopologyMode>, keys: &[&str], section: &Section, out: &mut Diagnostics) {
     if matches!(mode, Some(TopologyMode::Passive | TopologyMode::Off)) {
         for key in keys.iter().filter(|key| section.has(key)) {
-            let message =
-                format!("`{key}` has no effect, because this `topology` declares nothing");
-            out.error("E041", section.key(key), message, "remove `topology`");
+            report!(out, error "E041" at section.key(key),
+                "`{key}` has no effect, because this `topology` declares nothing";
+                help: "remove `topology`");
         }
     }
 }
@@ -358,12 +309,9 @@ fn check_mode(mode: Option<TopologyMode>, keys: &[&str], section: &Section, out:
 fn check_wildcards(keys: &[String], path: &str, section: &Section, out: &mut Diagnostics) {
     for (index, key) in keys.iter().enumerate() {
         if let Some(meant) = translate_wildcards(key) {
-            let message = format!(
-                "binding key {key:?} has another protocol's wildcards, and matches only that text"
-            );
-            let help =
-                format!("write {meant:?}: `.` separates words, `*` is one word, `#` is any number");
-            out.warning("W022", section.item(path, index), message, help);
+            report!(out, warning "W022" at section.item(path, index),
+                "binding key {key:?} has another protocol's wildcards, and matches only that text";
+                help: "write {meant:?}: `.` separates words, `*` is one word, `#` is any number");
         }
     }
 }

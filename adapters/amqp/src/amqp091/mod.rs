@@ -29,7 +29,7 @@ pub use config::{
     QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
 };
 pub use connector::{Connector, ConnectorConfig};
-pub use ends::{ExchangeSink, QueueSource, ReplyVia};
+pub use ends::{ExchangeSink, QueueSource};
 pub use topology::{Binding, Declared, Topology};
 pub use value::{Table, Value};
 

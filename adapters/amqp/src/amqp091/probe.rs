@@ -2,8 +2,8 @@
 
 use weida_bridge::adapter::{ComponentError, ProbeResult};
 
+use super::config::ReplyMode;
 use super::connector::ConnectorConfig;
-use super::ends::ReplyVia;
 use super::io::{Connection, Fault, open};
 use super::topology::{Object, Topology};
 
@@ -37,7 +37,7 @@ impl ConnectorConfig {
             } else if key.is_static() {
                 objects.push((id, topology, Object::Queue(key.as_str())));
             }
-            if let ReplyVia::Queue(name) = &sink.reply {
+            if let ReplyMode::Queue(name) = &sink.reply {
                 objects.push((id, topology, Object::Queue(name)));
             }
         }

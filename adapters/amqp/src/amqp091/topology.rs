@@ -220,7 +220,13 @@ impl Topology {
         if exchange.is_empty() {
             return !routing_key.is_empty() && self.queue(routing_key).is_some();
         }
-        let kind = self.exchange(exchange).map(Exchange::kind);
+        let kind = match self {
+            // An existing exchange may have another type, and only an equal key binds for all.
+            Self::IfMissing(_) => Some("direct"),
+            Self::Off | Self::Passive | Self::Declare(_) => {
+                self.exchange(exchange).map(Exchange::kind)
+            }
+        };
         let selects = |pattern: &str| match kind {
             Some("fanout") => true,
             Some("direct") => pattern == routing_key,

@@ -8,12 +8,12 @@ use tokio::sync::OnceCell;
 use tracing::error;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    SinkCaps, SourceCaps, Streaming, Task,
+    RouteEndSpec, SinkCaps, SourceCaps, Streaming, Task,
 };
 use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::{DeadLetterTarget, Unroutable};
-use weida_bridge::{Adapter, ComponentContext, Level, RouteId};
+use weida_bridge::{Adapter, ComponentContext, Level, report};
 
 use super::component::ListenerHandle;
 use super::config::{
@@ -49,10 +49,10 @@ impl Adapter for Amqp10Listener {
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let section = &instance.section;
-        let bind = Bind::check(&instance.common.bind, false, section, out);
+        let (common, section) = (&mut instance.common, &instance.section);
+        let bind = Bind::check(&common.bind, false, section, out);
         let mut principals = Vec::new();
-        for (index, method) in instance.common.auth.iter().enumerate() {
+        for (index, method) in common.auth.iter().enumerate() {
             match method {
                 AuthMethod::Password => principals.push(PrincipalKind::User),
                 AuthMethod::Anonymous => principals.push(PrincipalKind::Anonymous),
@@ -60,24 +60,21 @@ impl Adapter for Amqp10Listener {
                     principals.extend([PrincipalKind::Cert, PrincipalKind::CertSubject]);
                 }
                 AuthMethod::Scram => {
-                    let message = "an AMQP listener does not offer SCRAM";
-                    let help = "replace \"scram\" with \"password\"";
-                    out.error("E008", section.item("auth", index), message, help);
+                    report!(out, error "E008" at section.item("auth", index),
+                        "an AMQP listener does not offer SCRAM";
+                        help: "replace \"scram\" with \"password\"");
                     principals.push(PrincipalKind::User);
                 }
                 AuthMethod::UnixPeer => {
-                    let message = "an AMQP listener has no Unix sockets";
-                    let help = "replace \"unix-peer\" with \"password\" or \"anonymous\"";
-                    out.error("E054", section.item("auth", index), message, help);
+                    report!(out, error "E054" at section.item("auth", index),
+                        "an AMQP listener has no Unix sockets";
+                        help: "replace \"unix-peer\" with \"password\" or \"anonymous\"");
                     principals.push(PrincipalKind::Uid);
                 }
             }
         }
         // The loader would report it again, and suggest a Unix socket.
-        instance
-            .common
-            .auth
-            .retain(|method| *method != AuthMethod::UnixPeer);
+        common.auth.retain(|method| *method != AuthMethod::UnixPeer);
         check::length(section, "amqp.container_id", 1..=1024, "E007", out);
         check_durable_links(instance, settings, out);
         let container_id = &mut instance.options.amqp.container_id;
@@ -115,13 +112,8 @@ impl Adapter for Amqp10Listener {
     ) -> SourceCaps {
         check_address(&source.address, cx.section, out);
         if source.settle == SettleMode::Second {
-            let message = "an AMQP listener always settles first";
-            out.error(
-                "E031",
-                cx.section.value("settle"),
-                message,
-                "remove `settle`",
-            );
+            report!(out, error "E031" at cx.section.value("settle"),
+                "an AMQP listener always settles first"; help: "remove `settle`");
         }
         SourceCaps {
             is_queue: true,
@@ -140,26 +132,19 @@ impl Adapter for Amqp10Listener {
         let fan_out = cx.scope.source.is_some_and(|source| source.fan_out);
         let stores = cx.instance().options.amqp.durable_terminus == DurableTerminus::Store;
         if stores && cx.section.has("stream_above") {
-            let message = "`stream_above` has no effect, because the listener stores messages";
-            out.warning(
-                "W015",
-                cx.section.key("stream_above"),
-                message,
-                "remove `stream_above`",
-            );
+            report!(out, warning "W015" at cx.section.key("stream_above"),
+                "`stream_above` has no effect, because the listener stores messages";
+                help: "remove `stream_above`");
         }
+        let reason = "an AMQP client only reports that it accepted a message";
         SinkCaps {
             template: sink.topic.clone(),
             confirms: Level::Accepted,
-            max_ack: (
-                Level::Accepted,
-                "an AMQP client only reports that it accepted a message",
-            ),
+            max_ack: (Level::Accepted, reason),
             fan_out,
-            unroutable: if fan_out {
-                Unroutable::Filter
-            } else {
-                Unroutable::Retry
+            unroutable: match fan_out {
+                true => Unroutable::Filter,
+                false => Unroutable::Retry,
             },
             streaming: match stores {
                 true => Streaming::No,
@@ -171,16 +156,8 @@ impl Adapter for Amqp10Listener {
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
         for spec in specs {
-            let sources = spec.sources.iter();
-            check_unique(
-                sources.map(|end| (&*end.config.address, &end.spec.route.id, &end.section)),
-                out,
-            );
-            let sinks = spec.sinks.iter();
-            check_unique(
-                sinks.map(|end| (&*end.config.address, &end.spec.route.id, &end.section)),
-                out,
-            );
+            check_unique(&spec.sources, |source| &source.address, out);
+            check_unique(&spec.sinks, |sink| &sink.address, out);
             // The routes may have raised `max_message_bytes`, and with it the cost of a session.
             let affordable = affordable_sessions(spec.instance(), &spec.settings);
             let instance = &mut spec.instances[0];
@@ -193,22 +170,16 @@ impl Adapter for Amqp10Listener {
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        let used = |settings: &GatewaySettings| {
-            let limits = &settings.limits;
-            let connections = (
-                limits.max_connections_per_ip,
-                limits.new_connections_per_second,
-            );
-            (settings.drain_timeout, connections)
-        };
-        used(current) == used(next)
+        let (old, new) = (&current.limits, &next.limits);
+        current.drain_timeout == next.drain_timeout
+            && old.max_connections_per_ip == new.max_connections_per_ip
+            && old.new_connections_per_second == new.new_connections_per_second
     }
 
     fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
         let listener = listener_settings(spec.instance(), &spec.settings);
-        listener
-            .session_bytes()
-            .saturating_mul(listener.max_sessions() as u64)
+        let sessions = listener.max_sessions() as u64;
+        listener.session_bytes().saturating_mul(sessions)
     }
 
     async fn build(
@@ -218,16 +189,10 @@ impl Adapter for Amqp10Listener {
         let (instance, termini) = (spec.instance(), load_termini(&cx).await?);
         let name = Arc::clone(&instance.name);
         let server = Server::new(server_config(spec, termini.clone()), &cx)?;
-        let bind: Bind = instance
-            .common
-            .bind
-            .first()
-            .map_or("", String::as_str)
-            .parse()?;
-        let text = bind.to_string();
-        let socket = cx
-            .sockets
-            .tcp(&name, &text, &mut || TcpListener::bind(&text));
+        let written = instance.common.bind.first().map_or("", String::as_str);
+        let text = written.parse::<Bind>()?.to_string();
+        let mut listen = || TcpListener::bind(&text);
+        let socket = cx.sockets.tcp(&name, &text, &mut listen);
         let socket = socket.map_err(|error| {
             ComponentError::new(format!("cannot listen on {text}: {error}"))
                 .with_help("stop the program that uses this address, or change `bind`")
@@ -255,10 +220,8 @@ async fn load_termini(cx: &ComponentContext) -> Result<Option<Arc<Termini>>, Com
         return Ok(None);
     };
     let shared = cx.shared::<OnceCell<Arc<Termini>>>();
-    let termini = shared
-        .get_or_try_init(|| Termini::load(Arc::clone(store)))
-        .await?;
-    Ok(Some(Arc::clone(termini)))
+    let termini = shared.get_or_try_init(|| Termini::load(Arc::clone(store)));
+    Ok(Some(Arc::clone(termini.await?)))
 }
 
 fn listener_settings(
@@ -312,59 +275,42 @@ fn check_durable_links(
     out: &mut Diagnostics,
 ) {
     let (options, section) = (&instance.options, &instance.section);
+    let location = section.value("amqp.durable_terminus");
     if options.amqp.durable_terminus == DurableTerminus::Refuse {
         if options.anonymous_sessions {
-            let message = "`anonymous_sessions` has no effect, because the listener keeps no links";
-            let help = "remove it, or set `amqp.durable_terminus = \"store\"`";
-            out.warning("W015", section.key("anonymous_sessions"), message, help);
+            report!(out, warning "W015" at section.key("anonymous_sessions"),
+                "`anonymous_sessions` has no effect, because the listener keeps no links";
+                help: "remove it, or set `amqp.durable_terminus = \"store\"`");
         }
-        return;
-    }
-    let (message, help) = if !settings.store_is_durable {
-        (
-            "durable links need a store on disk",
-            "remove `engine` from `[store]`",
-        )
+    } else if !settings.store_is_durable {
+        report!(out, error "E055" at location, "durable links need a store on disk";
+            help: "remove `engine` from `[store]`");
     } else if !settings.store_syncs {
-        (
-            "durable links need a store that syncs its writes",
-            "remove `sync` from `[store]`",
-        )
+        report!(out, error "E055" at location, "durable links need a store that syncs its writes";
+            help: "remove `sync` from `[store]`");
     } else if instance.common.auth == [AuthMethod::Anonymous] && !options.anonymous_sessions {
-        (
-            "any anonymous client could take over a durable link by using its container ID",
-            "add `anonymous_sessions = true` to this listener, or require a login in `auth`",
-        )
-    } else {
-        return;
-    };
-    out.error(
-        "E055",
-        section.value("amqp.durable_terminus"),
-        message,
-        help,
-    );
+        report!(out, error "E055" at location,
+            "any anonymous client could take over a durable link by using its container ID";
+            help: "add `anonymous_sessions = true` to this listener, or require a login in `auth`");
+    }
 }
 
 fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
     if !(1..=MAX_ADDRESS).contains(&bare(address).len()) || address.contains('*') {
-        let message = format!("{address:?} is not a valid address");
-        let help = format!("set `address` to a name of 1 to {MAX_ADDRESS} bytes without `*`");
-        out.error("E035", section.value("address"), message, help);
+        report!(out, error "E035" at section.value("address"), "{address:?} is not a valid address";
+            help: "set `address` to a name of 1 to {MAX_ADDRESS} bytes without `*`");
     }
 }
 
 /// Reports route ends of one direction that have the same address.
-fn check_unique<'a>(
-    ends: impl Iterator<Item = (&'a str, &'a RouteId, &'a Section)>,
-    out: &mut Diagnostics,
-) {
+fn check_unique<T>(ends: &[RouteEndSpec<T>], address: fn(&T) -> &String, out: &mut Diagnostics) {
     let mut routes = HashMap::new();
-    for (address, route, section) in ends {
+    for end in ends {
+        let (address, route) = (address(&end.config), &end.spec.route.id);
         if let Some(other) = routes.insert(bare(address), route) {
-            let message = format!("route `{other}` already uses address {address:?}");
-            let help = format!("give route `{route}` another `address`");
-            out.error("E034", section.value("address"), message, help);
+            report!(out, error "E034" at end.section.value("address"),
+                "route `{other}` already uses address {address:?}";
+                help: "give route `{route}` another `address`");
         }
     }
 }

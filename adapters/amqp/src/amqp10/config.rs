@@ -26,7 +26,6 @@ pub(crate) const OUT_BYTES: usize = 256 << 10;
 pub(crate) const SECTIONS_BYTES: usize = 64 << 10;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const STREAM_ABOVE: Size<{ 512 * KIB }, GIB> = Size::new(MIB);
 
 /// The keys that an AMQP 1.0 listener adds to `[[listener]]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -115,7 +114,7 @@ const fn credit() -> Count<1, 65_535> {
 }
 
 const fn stream_above() -> Size<{ 512 * KIB }, GIB> {
-    STREAM_ABOVE
+    Size::new(MIB)
 }
 
 /// How the body of an AMQP 1.0 message becomes the payload.
@@ -186,16 +185,13 @@ impl ListenerSettings {
     }
 
     pub(crate) fn max_sessions(&self) -> usize {
-        self.common
-            .max_sessions
-            .unwrap_or(self.limits.max_sessions)
-            .get()
+        let configured = self.common.max_sessions;
+        configured.unwrap_or(self.limits.max_sessions).get()
     }
 
     pub(crate) fn handshake_timeout(&self) -> Duration {
-        self.common
-            .handshake_timeout
-            .map_or(HANDSHAKE_TIMEOUT, Time::get)
+        let configured = self.common.handshake_timeout;
+        configured.map_or(HANDSHAKE_TIMEOUT, Time::get)
     }
 
     pub(crate) fn max_message_bytes(&self) -> usize {
@@ -212,11 +208,7 @@ impl ListenerSettings {
     #[must_use]
     pub fn session_bytes(&self) -> u64 {
         // The task and its tables, and as much again for TLS records.
-        let fixed = if self.common.tls.is_some() {
-            96 * KIB
-        } else {
-            48 * KIB
-        };
+        let fixed = if self.common.tls.is_some() { 96 } else { 48 } * KIB;
         // In each direction the unsettled messages and one that exceeds their limit; two partial
         // messages; the output buffer; and the messages of a resumed link.
         let buffers = 3 * HELD_BYTES + 2 * OUT_BYTES;
@@ -247,7 +239,7 @@ impl IngressRoute {
                 address: address.to_owned(),
                 credit: credit(),
                 body: Body::default(),
-                stream_above: STREAM_ABOVE,
+                stream_above: stream_above(),
                 settle: SettleMode::First,
             },
             default_topic: Box::default(),

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp091::{
-    Broker, Connector, ConnectorConfig, ExchangeSink, QueueSource, ReplyVia, Topology,
+    Broker, Connector, ConnectorConfig, ExchangeSink, QueueSource, ReplyMode, Topology,
 };
 use weida_amqp::metrics::BrokerMetrics;
 use weida_amqp::{AMQP, URLS};
@@ -151,7 +151,7 @@ impl World {
         };
         config.1.push(ExchangeSink {
             topology: Topology::Off,
-            reply: ReplyVia::Exclusive,
+            reply: ReplyMode::Exclusive,
             ..ExchangeSink::new(route, "price")
         });
         (Self::start(fabric, config, |_| {}).await, probe)

@@ -1,8 +1,10 @@
 //! Words the diagnostics about invalid, missing and misplaced keys.
 
+use std::sync::LazyLock;
+
 use serde_json::Value as Json;
 
-use super::de::{Culprit, Problem};
+use super::de::{Culprit, Problem, SEPARATOR};
 use super::mask::{is_secret, mask_urls};
 use super::reader::OWN;
 use super::schema::{self, KnownKey};
@@ -11,12 +13,10 @@ use super::{Diagnostics, nearest};
 
 /// The codes that [`invalid`](super::invalid) accepts are `E000` to `E099`.
 fn static_code(code: &str) -> &'static str {
-    static CODES: std::sync::LazyLock<Vec<String>> =
-        std::sync::LazyLock::new(|| (0..100).map(|number| format!("E{number:03}")).collect());
-    CODES
-        .iter()
-        .find(|known| *known == code)
-        .map_or("E008", String::as_str)
+    static CODES: LazyLock<Vec<String>> =
+        LazyLock::new(|| (0..100).map(|number| format!("E{number:03}")).collect());
+    let known = CODES.iter().find(|known| *known == code);
+    known.map_or("E008", String::as_str)
 }
 
 /// Reports an invalid value. `schema` describes its key.
@@ -26,10 +26,7 @@ pub(super) fn report_value(
     schema: &Json,
     out: &mut Diagnostics,
 ) {
-    let key = culprit
-        .keys
-        .last()
-        .map_or_else(|| culprit.location.path(), String::as_str);
+    let key = culprit.keys.last().unwrap_or(&culprit.location.path);
     let (code, message, help) = match problem {
         Problem::Reported | Problem::Missing(_) => return,
         Problem::Type(_)
@@ -46,22 +43,17 @@ pub(super) fn report_value(
         }
         Problem::Variant(variants) => {
             let text = culprit.value.scalar().unwrap_or_default();
-            (
-                "E008",
-                format!("`{key}` cannot be {text:?}"),
-                variant_help(&text, variants),
-            )
+            let help = variant_help(&text, variants);
+            ("E008", format!("`{key}` cannot be {text:?}"), help)
         }
-        Problem::Custom {
-            code,
-            message,
-            help,
-        } => {
+        Problem::Custom(text) => {
+            let mut parts = text.splitn(3, SEPARATOR);
+            let [message, code, help] = std::array::from_fn(|_| parts.next().unwrap_or_default());
             let message = match message.replace("$KEY", key) {
                 message if !code.is_empty() || message.contains(&format!("`{key}`")) => message,
                 message => format!("invalid `{key}`: {message}"),
             };
-            let help = match help.as_str() {
+            let help = match help {
                 "" => with_description(format!("correct the value of `{key}`"), schema),
                 help => help.replace("$KEY", key),
             };
@@ -73,12 +65,8 @@ pub(super) fn report_value(
 
 fn with_description(help: String, schema: &Json) -> String {
     let description = schema::description(schema);
-    match description
-        .split(". ")
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches('.')
-    {
+    let sentence = description.split(". ").next().unwrap_or_default();
+    match sentence.trim_end_matches('.') {
         "" => help,
         sentence => format!("{help} ({sentence})"),
     }
@@ -93,10 +81,6 @@ fn type_help(key: &str, culprit: &Culprit, schema: &Json) -> String {
         }
         _ => {}
     }
-    let converted = match culprit.is_item || is_secret(key) {
-        true => None,
-        false => convert(&culprit.value, schema),
-    };
     let is_array_of_tables = schema["type"] == "array" && schema::table(schema).is_some();
     if is_array_of_tables && matches!(culprit.value, Value::Table(_)) {
         return format!(
@@ -104,13 +88,10 @@ fn type_help(key: &str, culprit: &Culprit, schema: &Json) -> String {
              `{key} = [{{ ... }}]`"
         );
     }
-    let help = format!(
-        "write `{key} = {}`",
-        converted.unwrap_or_else(|| schema::example(schema))
-    );
-    let keys: Vec<&str> = schema::properties(schema)
-        .map(|(key, _)| key.as_str())
-        .collect();
+    let converted = convert(&culprit.value, schema).filter(|_| !culprit.is_item && !is_secret(key));
+    let value = converted.unwrap_or_else(|| schema::example(schema));
+    let help = format!("write `{key} = {value}`");
+    let keys = Vec::from_iter(schema::properties(schema).map(|(key, _)| key.as_str()));
     match keys.len() {
         0 | 1 => help,
         _ => format!("{help}; the keys of this table are {}", keys.join(", ")),
@@ -155,14 +136,10 @@ fn convert(value: &Value, schema: &Json) -> Option<String> {
 }
 
 fn variant_help(text: &str, variants: &[&str]) -> String {
-    let mut longer = variants
-        .iter()
-        .filter(|variant| text.len() >= 3 && variant.starts_with(text));
-    let completion = longer.next().copied().filter(|_| longer.next().is_none());
-    let quoted: Vec<String> = variants
-        .iter()
-        .map(|variant| format!("{variant:?}"))
-        .collect();
+    let completes = |variant: &&str| text.len() >= 3 && variant.starts_with(text);
+    let mut longer = variants.iter().copied().filter(completes);
+    let completion = longer.next().filter(|_| longer.next().is_none());
+    let quoted = Vec::from_iter(variants.iter().map(|variant| format!("{variant:?}")));
     let choices = format!("use one of {}", quoted.join(", "));
     match completion.or_else(|| nearest(text, variants.iter().copied())) {
         _ if text == "exactly-once" => {
@@ -175,10 +152,8 @@ fn variant_help(text: &str, variants: &[&str]) -> String {
 
 /// Returns the help for a required key that is absent.
 pub(super) fn missing(key: &str, schema: &Json) -> String {
-    let choices: Vec<String> = schema::choices(schema)
-        .iter()
-        .map(|(value, _)| value.to_string())
-        .collect();
+    let choices = schema::choices(schema).into_iter();
+    let choices: Vec<String> = choices.map(|(value, _)| value.to_string()).collect();
     let help = match schema["x-type"] == "secret" {
         true => format!("add `{key}_env` or `{key}_file`"),
         false => format!("add `{key} = {}`", schema::example(schema)),
@@ -198,55 +173,41 @@ pub(super) fn misplaced(
     section: &str,
     known: &[KnownKey],
 ) -> Option<String> {
-    let matching: Vec<&KnownKey> = known.iter().filter(|known| known.key == key).collect();
-    let top_level = |path: &str| path.split('.').next().unwrap_or_default().to_owned();
-    let describe = |target: &KnownKey| match target.table.split_once('.') {
-        _ if target.table.is_empty() => "the top of the file, above the first table".to_owned(),
-        _ if !matching
-            .iter()
-            .any(|known| known.table == target.table && known.repeated) =>
-        {
-            format!("the table `[{}]`", target.table)
-        }
-        Some((outer, inner)) => format!("`{inner} = {{ ... }}` in the `[[{outer}]]` table"),
-        None => format!("the `[[{}]]` table itself", target.table),
-    };
-    let is_own = |known: &&&KnownKey| known.protocol == Some(OWN) && known.table != table;
-    let mut targets: Vec<&&KnownKey> = matching.iter().filter(is_own).collect();
+    let matching = || known.iter().filter(|known| known.key == key);
+    let elsewhere = || matching().filter(|known| known.table != table);
+    let mut targets = Vec::from_iter(elsewhere().filter(|known| known.protocol == Some(OWN)));
     if targets.is_empty() {
-        let in_section = |known: &&&KnownKey| {
-            !section.is_empty() && known.table.starts_with(section) && known.protocol.is_some()
+        let in_section = |known: &&KnownKey| match section {
+            "" => false,
+            // A route's own keys are read apart from those of its `from` and `to`.
+            "route" => known.table == section,
+            _ => known.table.starts_with(section),
         };
-        // A route's own keys are read apart from those of its `from` and `to`.
-        let is_end = |known: &&&KnownKey| section == "route" && known.table != section;
-        let foreign = matching
-            .iter()
-            .filter(in_section)
-            .filter(|known| !is_end(known));
+        let foreign = matching().filter(in_section);
         let mut protocols: Vec<&str> = foreign.filter_map(|known| known.protocol).collect();
         protocols.dedup();
         if !protocols.is_empty() {
-            return Some(format!(
-                "remove it; it applies only to {}",
-                protocols.join(", ")
-            ));
+            let protocols = protocols.join(", ");
+            return Some(format!("remove it; it applies only to {protocols}"));
         }
-        targets = matching
-            .iter()
-            .filter(|known| known.table != table)
-            .collect();
-        let is_near = |known: &&&KnownKey| top_level(&known.table) == top_level(table);
+        targets = elsewhere().collect();
+        let is_near = |known: &&KnownKey| known.table.split('.').next() == table.split('.').next();
         if targets.iter().any(is_near) {
             targets.retain(is_near);
         }
     }
     let mut places: Vec<String> = Vec::new();
-    for place in targets.into_iter().map(|target| describe(target)) {
+    for KnownKey { table, .. } in targets {
+        let is_repeated = matching().any(|known| known.table == *table && known.repeated);
+        let place = match table.split_once('.') {
+            _ if table.is_empty() => "the top of the file, above the first table".to_owned(),
+            _ if !is_repeated => format!("the table `[{table}]`"),
+            Some((outer, inner)) => format!("`{inner} = {{ ... }}` in the `[[{outer}]]` table"),
+            None => format!("the `[[{table}]]` table itself"),
+        };
         if !places.contains(&place) {
             places.push(place);
         }
     }
-    (1..=3)
-        .contains(&places.len())
-        .then(|| format!("move it to {}", places.join(" or ")))
+    matches!(places.len(), 1..=3).then(|| format!("move it to {}", places.join(" or ")))
 }

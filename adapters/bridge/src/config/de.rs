@@ -7,14 +7,14 @@ use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
+use serde::de::value::{SeqAccessDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, IntoDeserializer as _, Visitor};
 
 use super::tree::{Entry, Node, Table, Value, join};
-use super::values::{FILE_PATH, ONE_OR_MANY, SECRET};
 use super::{Context, Diagnostics, Location, secret};
 
 /// Separates the parts of an [`invalid`] error, since serde passes errors on as text.
-const SEPARATOR: char = '\u{1f}';
+pub(super) const SEPARATOR: char = '\u{1f}';
 
 /// Creates the error of a custom `Deserialize` implementation, with a code and a help text.
 ///
@@ -53,25 +53,27 @@ impl Progress {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Problem {
     /// The value has another type than the one described.
+    #[error("expected {0}")]
     Type(String),
     /// The string is none of these variants.
+    #[error("expected one of {}", .0.join(", "))]
     Variant(&'static [&'static str]),
     /// The table lacks this key.
+    #[error("`{0}` is missing")]
     Missing(&'static str),
-    /// The error of a `Deserialize` implementation.
-    Custom {
-        code: String,
-        message: String,
-        help: String,
-    },
+    /// The error of a `Deserialize` implementation, which may come from [`invalid`].
+    #[error("{0}")]
+    Custom(String),
     /// The problem is reported elsewhere.
+    #[error("invalid value")]
     Reported,
 }
 
 /// The node that caused an error.
+#[derive(Debug)]
 pub(super) struct Culprit {
     pub(super) id: usize,
     pub(super) value: Value,
@@ -81,6 +83,20 @@ pub(super) struct Culprit {
     pub(super) is_item: bool,
 }
 
+impl Culprit {
+    pub(super) fn new(node: &Node, path: &str, is_item: bool) -> Box<Self> {
+        Box::new(Self {
+            id: id(node),
+            value: node.value.clone(),
+            location: Location::new(&node.origin, path.to_owned()),
+            keys: Vec::new(),
+            is_item,
+        })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}")]
 pub(super) struct Error {
     pub(super) problem: Problem,
     pub(super) culprit: Option<Box<Culprit>>,
@@ -88,55 +104,18 @@ pub(super) struct Error {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        Self {
-            problem,
-            culprit: None,
-        }
+        let culprit = None;
+        Self { problem, culprit }
     }
 }
-
-impl fmt::Debug for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.problem.fmt(f)
-    }
-}
-
-/// Lets an error survive when a `Deserialize` implementation passes it on with `custom`.
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.problem {
-            Problem::Custom {
-                code,
-                message,
-                help,
-            } => {
-                write!(f, "{message}{SEPARATOR}{code}{SEPARATOR}{help}")
-            }
-            Problem::Type(expected) => write!(f, "expected {expected}"),
-            Problem::Variant(variants) => write!(f, "expected one of {}", variants.join(", ")),
-            Problem::Missing(key) => write!(f, "`{key}` is missing"),
-            Problem::Reported => f.write_str("invalid value"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl de::Error for Error {
     fn custom<T: fmt::Display>(text: T) -> Self {
-        let text = text.to_string();
-        let mut parts = text.splitn(3, SEPARATOR).map(str::to_owned);
-        let mut part = || parts.next().unwrap_or_default();
-        Problem::Custom {
-            message: part(),
-            code: part(),
-            help: part(),
-        }
-        .into()
+        Problem::Custom(text.to_string()).into()
     }
 
-    fn invalid_type(_: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        Problem::Type(expected.to_string()).into()
+    fn invalid_type(_: de::Unexpected<'_>, description: &dyn de::Expected) -> Self {
+        expected(description)
     }
 
     fn unknown_variant(_: &str, variants: &'static [&'static str]) -> Self {
@@ -170,42 +149,19 @@ impl<'a> NodeDeserializer<'a> {
         self.node.text().ok_or_else(|| expected("a string"))
     }
 
-    /// Attributes an error to this node, unless a nested node caused it.
-    fn blame(self, mut error: Error, is_item: bool) -> Error {
-        error.culprit.get_or_insert_with(|| {
-            Box::new(Culprit {
-                id: id(self.node),
-                value: self.node.value.clone(),
-                location: Location::new(&self.node.origin, self.path.to_owned()),
-                keys: Vec::new(),
-                is_item,
-            })
-        });
-        error
-    }
-
-    fn visit_items<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    /// Passes the items of an array or of a comma-separated override to `visit`.
+    fn with_items<T>(self, visit: impl FnOnce(Items<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let Some(text) = self.override_text() else {
-            return visitor.visit_seq(Items {
-                array: self,
-                items: self.node.items().iter(),
-            });
+            return visit(Items(self, self.node.items().iter()));
         };
-        let texts = text
-            .split(',')
-            .map(str::trim)
-            .filter(|text| !text.is_empty());
+        let texts = text.split(',').map(str::trim);
         let node = |text: &str| Node {
             value: Value::Text(text.to_owned()),
-            ..self.node.clone()
+            origin: self.node.origin.clone(),
         };
-        let items: Vec<Node> = texts.map(node).collect();
+        let items: Vec<Node> = texts.filter(|text| !text.is_empty()).map(node).collect();
         // The items are temporary, so an error is attributed to the override as a whole.
-        let result = visitor.visit_seq(Items {
-            array: self,
-            items: items.iter(),
-        });
-        result.map_err(|error| error.problem.into())
+        visit(Items(self, items.iter())).map_err(|error| error.problem.into())
     }
 
     fn visit_entries<'de, V: Visitor<'de>>(
@@ -217,46 +173,38 @@ impl<'a> NodeDeserializer<'a> {
         let mut progress = self.progress.borrow_mut();
         if let Some(fields) = fields {
             let known = progress.fields.entry(id(table)).or_default();
-            let new: Vec<_> = fields
-                .iter()
-                .filter(|field| !known.contains(field))
-                .collect();
-            known.extend(new);
+            for field in fields {
+                if !known.contains(field) {
+                    known.push(field);
+                }
+            }
         }
         let field_of = |entry: &'a Entry| {
             let key = entry.key.as_str();
+            if progress.is_dropped(&entry.node) {
+                return None;
+            }
             let Some(fields) = fields.filter(|fields| !fields.contains(&key)) else {
                 return Some((key, entry));
             };
             // The key may be a form of a secret. Only the first form is passed to the visitor.
-            let field = key
-                .strip_suffix("_env")
-                .or_else(|| key.strip_suffix("_file"))?;
-            let is_first = || {
-                table
-                    .secret_forms(field)
-                    .first()
-                    .is_some_and(|first| first.key == key)
-            };
-            (fields.contains(&field) && is_first()).then_some((field, entry))
+            let (field, _) = key.rsplit_once('_')?;
+            let is_first = table.secret_forms(field).first()?.key == key;
+            (fields.contains(&field) && is_first).then_some((field, entry))
         };
-        let entries = table
-            .entries
-            .iter()
-            .filter(|entry| !progress.is_dropped(&entry.node));
-        let entries = entries.filter_map(field_of).collect::<Vec<_>>().into_iter();
+        let entries: Vec<_> = table.entries.iter().filter_map(field_of).collect();
         drop(progress);
         visitor.visit_map(Entries {
             outer: self,
             table,
-            entries,
+            entries: entries.into_iter(),
             current: None,
         })
     }
 }
 
-fn expected(description: &str) -> Error {
-    Problem::Type(description.to_owned()).into()
+fn expected(description: impl fmt::Display) -> Error {
+    Problem::Type(description.to_string()).into()
 }
 
 macro_rules! forward {
@@ -279,12 +227,9 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
             Value::Integer(number) => visitor.visit_i64(*number),
             Value::Float(number) => visitor.visit_f64(*number),
             Value::Bool(flag) => visitor.visit_bool(*flag),
-            Value::Array(_) => self.visit_items(visitor),
+            Value::Array(_) => self.deserialize_seq(visitor),
             Value::Table(_) => self.visit_entries(None, visitor),
-            Value::Unsupported(name) => Err(de::Error::invalid_type(
-                de::Unexpected::Other(name),
-                &visitor,
-            )),
+            Value::Unsupported(_) => Err(expected(&visitor as &dyn de::Expected)),
         }
     }
 
@@ -318,37 +263,40 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
         visitor.visit_some(self)
     }
 
+    /// Recognizes the value types that need the context or the enclosing table by their names.
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
         match (name, self.parent) {
-            (SECRET, Some((table, path, field))) => {
+            ("$Secret", Some((table, path, field))) => {
                 let progress = &mut *self.progress.borrow_mut();
                 let forms = table.secret_forms(field);
-                progress
-                    .secrets
-                    .extend(forms.iter().map(|entry| id(&entry.node)));
+                let ids = forms.iter().map(|entry| id(&entry.node));
+                progress.secrets.extend(ids);
                 self.text()?;
                 let out = &mut progress.diagnostics;
                 let secret = secret::resolve(field, &forms, path, self.context, out);
-                visitor.visit_str(secret.ok_or(Problem::Reported)?.expose())
+                let secret = secret.ok_or(Problem::Reported)?;
+                visitor.visit_newtype_struct(StrDeserializer::new(secret.expose()))
             }
-            (FILE_PATH, _) => visitor.visit_str(
-                &self
-                    .context
-                    .resolve(self.text()?.as_ref())
-                    .to_string_lossy(),
-            ),
-            (ONE_OR_MANY, _) => self.visit_items(visitor),
+            ("$FilePath", _) => {
+                let path = self.context.resolve(self.text()?.as_ref());
+                visitor.visit_newtype_struct(StrDeserializer::new(&path.to_string_lossy()))
+            }
+            ("$OneOrMany", _) => self.with_items(|items| {
+                visitor.visit_newtype_struct(SeqAccessDeserializer::new(items))
+            }),
             _ => visitor.visit_newtype_struct(self),
         }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match (&self.node.value, self.override_text()) {
-            (Value::Array(_), _) | (_, Some(_)) => self.visit_items(visitor),
+            (Value::Array(_), _) | (_, Some(_)) => {
+                self.with_items(|items| visitor.visit_seq(items))
+            }
             _ => Err(expected("an array")),
         }
     }
@@ -379,13 +327,13 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
     forward!(deserialize_i64: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
     forward!(deserialize_f64: deserialize_f32);
     forward!(deserialize_str: deserialize_string deserialize_char deserialize_identifier);
-    serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct tuple tuple_struct ignored_any);
+    serde::forward_to_deserialize_any! {
+        bytes byte_buf unit unit_struct tuple tuple_struct ignored_any
+    }
 }
 
-struct Items<'a> {
-    array: NodeDeserializer<'a>,
-    items: std::slice::Iter<'a, Node>,
-}
+/// An array and its remaining items.
+struct Items<'a>(NodeDeserializer<'a>, std::slice::Iter<'a, Node>);
 
 impl<'de> de::SeqAccess<'de> for Items<'_> {
     type Error = Error;
@@ -394,19 +342,20 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let progress = self.array.progress;
-        let Some(node) = self.items.find(|item| !progress.borrow().is_dropped(item)) else {
+        let Self(array, items) = self;
+        let Some(node) = items.find(|item| !array.progress.borrow().is_dropped(item)) else {
             return Ok(None);
         };
         let item = NodeDeserializer {
             node,
             parent: None,
-            ..self.array
+            ..*array
         };
-        let is_item = id(node) != id(self.array.node);
-        seed.deserialize(item)
-            .map(Some)
-            .map_err(|error| item.blame(error, is_item))
+        seed.deserialize(item).map(Some).map_err(|mut error| {
+            let blame = || Culprit::new(node, array.path, id(node) != id(array.node));
+            error.culprit.get_or_insert_with(blame);
+            error
+        })
     }
 }
 
@@ -444,14 +393,13 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
             // The field is not a secret, so this is an unknown key.
             result = Err(Problem::Reported.into());
         }
-        result.map_err(|error| {
-            let mut error = value.blame(error, false);
-            if let Some(culprit) = &mut error.culprit {
-                if culprit.keys.is_empty() {
-                    culprit.location.written.clone_from(&entry.written);
-                }
-                culprit.keys.insert(0, entry.key.clone());
+        result.map_err(|mut error| {
+            let blame = || Culprit::new(value.node, value.path, false);
+            let culprit = error.culprit.get_or_insert_with(blame);
+            if culprit.keys.is_empty() {
+                culprit.location.written.clone_from(&entry.written);
             }
+            culprit.keys.insert(0, entry.key.clone());
             error
         })
     }

@@ -14,7 +14,7 @@ use std::ops::Range;
 use serde::Serialize;
 
 use super::mask::{mask_line, mask_urls};
-use super::tree::{Origin, SourceFile};
+use super::tree::{Origin, SourceFile, split};
 
 /// The number of diagnostics that are stored. The rest are only counted.
 const MAX_STORED: usize = 1000;
@@ -65,15 +65,9 @@ impl Location {
 
     /// Keeps diagnostics from quoting the source line, which may contain a secret.
     #[must_use]
-    pub fn without_excerpt(self) -> Self {
-        Self {
-            hidden: true,
-            ..self
-        }
-    }
-
-    fn key(&self) -> &str {
-        self.path.rsplit('.').next().unwrap_or_default()
+    pub const fn without_excerpt(mut self) -> Self {
+        self.hidden = true;
+        self
     }
 
     /// Replaces the name of the key with the name that the file uses.
@@ -81,7 +75,7 @@ impl Location {
         let Some(written) = &self.written else {
             return text.to_owned();
         };
-        let key = self.key();
+        let key = split(&self.path).1;
         text.replace(&format!("`{key}`"), &format!("`{written}`"))
             .replace(&format!("`{key} = "), &format!("`{written} = "))
     }
@@ -152,39 +146,27 @@ struct Excerpt {
 
 impl Excerpt {
     fn new(file: &SourceFile, span: &Range<usize>, secret: bool) -> Self {
-        let start = file.text.floor_char_boundary(span.start);
+        let text = file.text.as_str();
+        let start = text.floor_char_boundary(span.start);
         let line_start = file.line(start).1;
-        let line = file.text[line_start..].lines().next().unwrap_or_default();
-        let end = file
-            .text
-            .floor_char_boundary(span.end.min(line_start + line.len()))
-            .max(start);
-        let line = if secret {
-            &file.text[line_start..end]
-        } else {
-            line
-        };
-        let visible = line.replace(
-            |letter: char| letter.is_control() && letter != '\t',
-            "\u{fffd}",
-        );
+        let line = text[line_start..].lines().next().unwrap_or_default();
+        let end = span.end.min(line_start + line.len());
+        let end = text.floor_char_boundary(end).max(start);
+        let line = if secret { &text[line_start..end] } else { line };
+        let is_control = |letter: char| letter.is_control() && letter != '\t';
+        let visible = line.replace(is_control, "\u{fffd}");
         let blank = |letter| if letter == '\t' { '\t' } else { ' ' };
         Self {
             line: mask_line(&visible) + if secret { " = (hidden)" } else { "" },
-            indent: file.text[line_start..start].chars().map(blank).collect(),
-            width: file.text[start..end].chars().count().max(1),
+            indent: text[line_start..start].chars().map(blank).collect(),
+            width: text[start..end].chars().count().max(1),
         }
     }
 }
 
 impl Diagnostic {
-    fn new(
-        code: &'static str,
-        severity: Severity,
-        at: &Location,
-        message: &str,
-        help: &str,
-    ) -> Self {
+    fn new(code: &'static str, severity: Severity, at: &Location, texts: [String; 2]) -> Self {
+        let [message, help] = texts.map(|text| at.as_written(&text));
         let (file, line, excerpt) = match &at.origin {
             Origin::Span(file, span) => {
                 let excerpt = Excerpt::new(file, span, at.secret);
@@ -192,17 +174,16 @@ impl Diagnostic {
             }
             _ => (at.to_string(), 0, None),
         };
+        let indent = excerpt.as_ref().map(|excerpt| excerpt.indent.len());
         Self {
             code,
             severity,
             file,
             line,
-            col: excerpt
-                .as_ref()
-                .map_or(0, |excerpt| excerpt.indent.len() + 1),
+            col: indent.map_or(0, |indent| indent + 1),
             path: at.path.clone(),
-            message: mask_urls(&at.as_written(message)),
-            help: at.as_written(help),
+            message: mask_urls(&message),
+            help,
             excerpt: excerpt.filter(|_| !at.hidden),
             order: at.origin.order(),
         }
@@ -222,18 +203,13 @@ impl Diagnostic {
             (file, 0) => format!("{file}: "),
             (file, line) => format!("{file}:{line}:{}: ", self.col),
         };
-        let excerpt = self.excerpt.as_ref().map_or_else(String::new, |excerpt| {
+        let mut text = format!("{}{label}: {}\n", paint("1", &position), self.message);
+        if let Some(excerpt) = &self.excerpt {
             let carets = paint("1;31", &"^".repeat(excerpt.width));
-            format!(
-                "{:>5} | {}\n      | {}{carets}\n",
-                self.line, excerpt.line, excerpt.indent
-            )
-        });
-        let (position, help) = (paint("1", &position), paint("1", "help:"));
-        format!(
-            "{position}{label}: {}\n{excerpt}      = {help} {}\n",
-            self.message, self.help
-        )
+            text += &format!("{:>5} | {}\n", self.line, excerpt.line);
+            text += &format!("      | {}{carets}\n", excerpt.indent);
+        }
+        format!("{text}      = {} {}\n", paint("1", "help:"), self.help)
     }
 }
 
@@ -254,13 +230,8 @@ impl Diagnostics {
         message: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(
-            code,
-            Severity::Error,
-            location.borrow(),
-            &message.into(),
-            &help.into(),
-        );
+        let texts = [message.into(), help.into()];
+        self.add(code, Severity::Error, location.borrow(), texts);
     }
 
     /// Adds a warning. `message` says what is wrong, and `help` how to fix it.
@@ -271,26 +242,14 @@ impl Diagnostics {
         message: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(
-            code,
-            Severity::Warning,
-            location.borrow(),
-            &message.into(),
-            &help.into(),
-        );
+        let texts = [message.into(), help.into()];
+        self.add(code, Severity::Warning, location.borrow(), texts);
     }
 
-    fn add(
-        &mut self,
-        code: &'static str,
-        severity: Severity,
-        at: &Location,
-        message: &str,
-        help: &str,
-    ) {
+    fn add(&mut self, code: &'static str, severity: Severity, at: &Location, texts: [String; 2]) {
         match self.entries.len() {
             MAX_STORED.. => self.count(severity),
-            _ => self.insert(Diagnostic::new(code, severity, at, message, help)),
+            _ => self.insert(Diagnostic::new(code, severity, at, texts)),
         }
     }
 
@@ -307,9 +266,8 @@ impl Diagnostics {
         }
         self.count(diagnostic.severity);
         if self.entries.len() < MAX_STORED {
-            let index = self
-                .entries
-                .partition_point(|entry| entry.order <= diagnostic.order);
+            let precedes = |entry: &Diagnostic| entry.order <= diagnostic.order;
+            let index = self.entries.partition_point(precedes);
             self.entries.insert(index, diagnostic);
         }
     }

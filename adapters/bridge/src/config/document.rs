@@ -7,6 +7,7 @@ use toml::de::DeTable;
 
 use super::tree::{Entry, Node, Origin, SourceFile, Table, Value, join};
 use super::{Diagnostics, Location, Section, legacy};
+use crate::report;
 
 /// A configuration that is being assembled.
 #[derive(Debug)]
@@ -19,14 +20,11 @@ impl Document {
     /// Creates an empty document. Diagnostics without a position name `main_file`.
     #[must_use]
     pub fn new(main_file: &Path) -> Self {
-        let origin = Origin::File(main_file.display().to_string().into());
-        Self {
-            root: Section {
-                origin,
-                ..Section::default()
-            },
-            files: 0,
-        }
+        let root = Section {
+            origin: Origin::File(main_file.display().to_string().into()),
+            ..Section::default()
+        };
+        Self { root, files: 0 }
     }
 
     /// Returns the top-level table.
@@ -52,16 +50,11 @@ impl Document {
             let help = syntax_help(&file, span.start, error.message());
             out.error("E002", at(span), error.message(), help);
         }
-        let table = Arc::new(Table::from_toml(table.get_ref(), &file));
-        let section = legacy::upgrade(
-            &Section {
-                table,
-                ..Section::default()
-            },
-            "",
-            None,
-            out,
-        );
+        let section = Section {
+            table: Arc::new(Table::from_toml(table.get_ref(), &file)),
+            ..Section::default()
+        };
+        let section = legacy::upgrade(&section, "", None, out);
         merge(Arc::make_mut(&mut self.root.table), &section.table, "", out);
     }
 
@@ -83,26 +76,16 @@ impl Document {
         }
         let table = Arc::make_mut(&mut self.root.table);
         if let Err((message, help)) = set(table, &keys, value, &origin) {
-            out.error(
-                "E014",
-                Location::new(&origin, keys.join(".")),
-                message,
-                help,
-            );
+            let location = Location::new(&origin, keys.join("."));
+            out.error("E014", location, message, help);
         }
     }
 }
 
 fn syntax_help(file: &SourceFile, offset: usize, message: &str) -> String {
-    let line = file.text[file.line(offset).1..]
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .trim();
-    let header = line
-        .strip_prefix('[')
-        .map(|rest| rest.trim_matches(['[', ']']));
-    match header {
+    let mut lines = file.text[file.line(offset).1..].lines();
+    let header = lines.next().and_then(|line| line.trim().strip_prefix('['));
+    match header.map(|rest| rest.trim_matches(['[', ']'])) {
         Some(name) if message.contains("duplicate") => format!(
             "to define several of these tables, start each with `[[{name}]]`; otherwise merge \
              the two definitions of `{name}`"
@@ -132,83 +115,53 @@ fn merge(into: &mut Table, from: &Table, path: &str, out: &mut Diagnostics) {
             }
             _ => {
                 let first = Location::new(&present.origin, String::new());
-                let message = format!("`{}` is already set at {first}", entry.key);
-                let help = "remove one of the two; files do not override each other";
-                out.error(
-                    "E010",
-                    Location::new(&entry.origin, key_path),
-                    message,
-                    help,
-                );
+                report!(out, error "E010" at Location::new(&entry.origin, key_path),
+                    "`{}` is already set at {first}", entry.key;
+                    help: "remove one of the two; files do not override each other");
             }
         }
     }
 }
 
-/// Applies one override. The error is a message and its help.
-fn set(
-    table: &mut Table,
-    keys: &[String],
-    value: &str,
-    origin: &Origin,
-) -> Result<(), (String, String)> {
-    let malformed = |message: String| {
+/// The message and the help for an override that cannot be applied.
+type Rejection = (String, String);
+
+/// Applies one override.
+fn set(table: &mut Table, keys: &[String], value: &str, origin: &Origin) -> Result<(), Rejection> {
+    let malformed = |message: &str| {
         let help = "end the variable's name with `TABLE__KEY`, or with `TABLE__NAME__KEY` for a \
                     table that has a name";
-        (message, help.to_owned())
+        Err((message.to_owned(), help.to_owned()))
     };
     let [key, rest @ ..] = keys else {
-        return Err(malformed(
-            "the variable names a table, not a key".to_owned(),
-        ));
+        return malformed("the variable names a table, not a key");
     };
-    if table.get(key).is_none() {
-        let value = if rest.is_empty() {
-            Value::Bool(false)
-        } else {
-            Value::Table(Arc::default())
-        };
-        table.entries.push(Entry::new(key, value, origin));
-    }
-    let Some(entry) = table.get_mut(key) else {
-        return Ok(());
-    };
-    let has_tables = entry.node.items().iter().any(|item| item.table().is_some());
+    let is_new = table.get(key).is_none();
+    let entry = table.get_or_insert(key, origin);
+    let has_tables = !is_new && entry.node.tables().next().is_some();
     match (&mut entry.node.value, rest) {
-        (Value::Table(inner), _) => set(Arc::make_mut(inner), rest, value, origin),
-        (Value::Array(items), [name, rest @ ..]) if has_tables => {
-            set(named_item(items, key, name)?, rest, value, origin)
-        }
-        (_, []) if has_tables => Err(malformed(format!("`{key}` is an array of tables"))),
-        (_, []) => {
+        (_, []) if !has_tables => {
             *entry = Entry::new(key, Value::Text(value.to_owned()), origin);
             Ok(())
         }
-        _ => Err(malformed(format!("`{key}` is not a table"))),
+        (Value::Table(inner), _) => set(Arc::make_mut(inner), rest, value, origin),
+        (Value::Array(items), [name, rest @ ..]) if has_tables => {
+            set(named(items, key, name)?, rest, value, origin)
+        }
+        (_, []) => malformed(&format!("`{key}` is an array of tables")),
+        _ => malformed(&format!("`{key}` is not a table")),
     }
 }
 
 /// Finds the table whose name is `word` when it is spelled as part of a variable name.
-fn named_item<'a>(
-    items: &'a mut [Node],
-    key: &str,
-    word: &str,
-) -> Result<&'a mut Table, (String, String)> {
-    let spell = |(index, item): (usize, &Node)| {
-        item.label(index)
-            .to_ascii_uppercase()
-            .replace(['-', '.'], "_")
-    };
-    let names: Vec<String> = items.iter().enumerate().map(spell).collect();
+fn named<'a>(items: &'a mut [Node], key: &str, word: &str) -> Result<&'a mut Table, Rejection> {
+    let spell = |name: &str| name.to_ascii_uppercase().replace(['-', '.'], "_");
+    let name = |(index, item): (usize, &Node)| spell(&item.label(index));
+    let names: Vec<String> = items.iter().enumerate().map(name).collect();
     let word = word.to_ascii_uppercase();
-    let mut matching = items
-        .iter_mut()
-        .zip(&names)
-        .filter(|(_, name)| **name == word);
-    match (
-        matching.next().map(|(item, _)| &mut item.value),
-        matching.next(),
-    ) {
+    let mut matching = (0..names.len()).filter(|index| names[*index] == word);
+    let first = matching.next().and_then(|index| items.get_mut(index));
+    match (first.map(|item| &mut item.value), matching.next()) {
         (Some(Value::Table(table)), None) => Ok(Arc::make_mut(table)),
         (Some(_), Some(_)) => Err((
             format!("the names of several `[[{key}]]` tables are spelled {word} in a variable"),

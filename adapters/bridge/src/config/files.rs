@@ -9,6 +9,7 @@ use std::path::Path;
 use rustix::fs::OFlags;
 
 use super::{Diagnostics, Location, MIB};
+use crate::report;
 
 /// Reads a regular file of at most `max` bytes. Never blocks on a pipe or device.
 ///
@@ -24,10 +25,8 @@ pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     }
     // The file may have been replaced by a pipe since, and opening that would block.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file = OpenOptions::new()
-        .read(true)
-        .custom_flags(flags)
-        .open(path)?;
+    let mut options = OpenOptions::new();
+    let file = options.read(true).custom_flags(flags).open(path)?;
     if !file.metadata()?.is_file() {
         return Err(not_a_file());
     }
@@ -54,30 +53,19 @@ pub fn read(
         io::ErrorKind::PermissionDenied => "let the user that runs the gateway read the file",
         _ => "give the path of a regular file of at most 1 MiB",
     };
-    out.error(
-        "E013",
-        location,
-        format!("cannot read {}: {error}", path.display()),
-        help,
-    );
+    report!(out, error "E013" at location, "cannot read {}: {error}", path.display();
+        help: "{help}");
     None
 }
 
 /// Reports error E012 if every user of the machine has access to the file.
 pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Diagnostics) {
     // Container engines mount secrets world-readable, but only inside the container.
-    let forbidden = if path.starts_with("/run/secrets") {
-        0o002
-    } else {
-        0o007
-    };
+    let is_mounted = path.starts_with("/run/secrets");
+    let forbidden = if is_mounted { 0o002 } else { 0o007 };
     if fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0) {
-        let message = format!("every user of this machine can access {}", path.display());
-        out.error(
-            "E012",
-            location,
-            message,
-            format!("run `chmod o-rwx {}`", path.display()),
-        );
+        let path = path.display();
+        report!(out, error "E012" at location, "every user of this machine can access {path}";
+            help: "run `chmod o-rwx {path}`");
     }
 }

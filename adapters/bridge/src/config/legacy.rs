@@ -4,8 +4,10 @@
 
 use std::sync::Arc;
 
-use super::tree::{Entry, Table, Value};
+use self::Change::{Mistake, Obsolete, Renamed};
+use super::tree::{Entry, Table, Value, split};
 use super::{Diagnostics, Section};
+use crate::report;
 
 const NO_RETRY_BUDGET: &str = "retries are limited by backoff and the circuit breaker";
 const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.log]`";
@@ -17,121 +19,121 @@ const SYSTEM_DEFAULT: &str = "sockets use the setting of the operating system";
 #[rustfmt::skip]
 const ROWS: &[Row] = &[
     // Top-level tables
-    renamed("", "listen", "listener"),
-    renamed("", "grant", "acl"),
-    renamed("acl", "who", "principals"),
-    renamed("acl", "listen", "listener"),
-    renamed("acl", "rate.hard", "rate.on_exceed"),
-    value("acl", "rate.on_exceed", "true", "disconnect"),
-    value("acl", "rate.on_exceed", "false", "throttle"),
-    obsolete("broker", "resolve_all", "every IP address of a host is tried"),
-    obsolete("limits", "max_meta_entries", "headers are limited by their total size only"),
-    obsolete("limits", "login_queue", FIXED),
-    obsolete("limits", "max_finishing", FIXED),
-    obsolete("limits", "max_finishing_bytes", FIXED),
-    obsolete("broker", "reconnect.jitter", "delays always have random jitter"),
+    row("", "listen", Renamed("listener")),
+    row("", "grant", Renamed("acl")),
+    row("acl", "who", Renamed("principals")),
+    row("acl", "listen", Renamed("listener")),
+    row("acl", "rate.hard", Renamed("rate.on_exceed")),
+    row("acl", "rate.on_exceed", Change::Value("true", "disconnect")),
+    row("acl", "rate.on_exceed", Change::Value("false", "throttle")),
+    row("broker", "resolve_all", Obsolete("every IP address of a host is tried")),
+    row("limits", "max_meta_entries", Obsolete("headers are limited by their total size only")),
+    row("limits", "login_queue", Obsolete(FIXED)),
+    row("limits", "max_finishing", Obsolete(FIXED)),
+    row("limits", "max_finishing_bytes", Obsolete(FIXED)),
+    row("broker", "reconnect.jitter", Obsolete("delays always have random jitter")),
 
     // Routes
-    renamed("route", "in_flight", "max_in_flight"),
-    renamed("route", "names", "topic_mapping"),
-    value("route", "topic_mapping", "weida", "reversible"),
-    renamed("route", "set.content_type", "headers.content_type"),
-    renamed("route", "key", "ordering_key"),
-    renamed("route", "labels", "add_client_headers"),
-    renamed("route", "set.meta", "headers.set"),
-    renamed("route", "set.drop_meta", "headers.remove"),
-    renamed("route", "breaker", "circuit_breaker"),
-    renamed("route", "rate", "rate_limit"),
-    renamed("route", "dead_letter.asserted", "dead_letter.assume_dlx"),
-    value("route", "on_unroutable", "dead", "dead-letter"),
-    value("route", "on_unroutable", "hold", "retry"),
-    obsolete("route", "retry.budget_ratio", NO_RETRY_BUDGET),
-    obsolete("route", "retry.min_per_second", NO_RETRY_BUDGET),
-    obsolete("route", "retry.window", NO_RETRY_BUDGET),
-    renamed("route.from", "listen", "listener"),
-    renamed("route.to", "listen", "listener"),
+    row("route", "in_flight", Renamed("max_in_flight")),
+    row("route", "names", Renamed("topic_mapping")),
+    row("route", "topic_mapping", Change::Value("weida", "reversible")),
+    row("route", "set.content_type", Renamed("headers.content_type")),
+    row("route", "key", Renamed("ordering_key")),
+    row("route", "labels", Renamed("add_client_headers")),
+    row("route", "set.meta", Renamed("headers.set")),
+    row("route", "set.drop_meta", Renamed("headers.remove")),
+    row("route", "breaker", Renamed("circuit_breaker")),
+    row("route", "rate", Renamed("rate_limit")),
+    row("route", "dead_letter.asserted", Renamed("dead_letter.assume_dlx")),
+    row("route", "on_unroutable", Change::Value("dead", "dead-letter")),
+    row("route", "on_unroutable", Change::Value("hold", "retry")),
+    row("route", "retry.budget_ratio", Obsolete(NO_RETRY_BUDGET)),
+    row("route", "retry.min_per_second", Obsolete(NO_RETRY_BUDGET)),
+    row("route", "retry.window", Obsolete(NO_RETRY_BUDGET)),
+    row("route.from", "listen", Renamed("listener")),
+    row("route.to", "listen", Renamed("listener")),
 
     // MQTT
-    renamed("route.from", "filter", "topic").only(&["mqtt"]),
-    renamed("listener", "label_policy", "client_id_scope").only(&["mqtt"]),
-    value("listener", "client_id_scope", "one-principal", "global").only(&["mqtt"]),
-    value("listener", "client_id_scope", "any", "principal").only(&["mqtt"]),
-    renamed("listener", "legacy_refusal", "v3_deny_action").only(&["mqtt"]),
-    value("listener", "v3_deny_action", "swallow", "drop").only(&["mqtt"]),
-    obsolete("listener", "mqtt.queue_cache", "64 messages at each end of a queue stay in memory").only(&["mqtt"]),
-    obsolete("listener", "mqtt.auth_cache", "a verified password is remembered for 10 minutes").only(&["mqtt"]),
-    obsolete("broker", "mqtt.echo_window", "the gateway always recognizes its own messages on MQTT 3.1.1").only(&["mqtt"]),
+    row("route.from", "filter", Renamed("topic")).only(&["mqtt"]),
+    row("listener", "label_policy", Renamed("client_id_scope")).only(&["mqtt"]),
+    row("listener", "client_id_scope", Change::Value("one-principal", "global")).only(&["mqtt"]),
+    row("listener", "client_id_scope", Change::Value("any", "principal")).only(&["mqtt"]),
+    row("listener", "legacy_refusal", Renamed("v3_deny_action")).only(&["mqtt"]),
+    row("listener", "v3_deny_action", Change::Value("swallow", "drop")).only(&["mqtt"]),
+    row("listener", "mqtt.queue_cache", Obsolete("64 messages at each end of a queue stay in memory")).only(&["mqtt"]),
+    row("listener", "mqtt.auth_cache", Obsolete("a verified password is remembered for 10 minutes")).only(&["mqtt"]),
+    row("broker", "mqtt.echo_window", Obsolete("the gateway always recognizes its own messages on MQTT 3.1.1")).only(&["mqtt"]),
 
     // AMQP
-    renamed("listener", "amqp.disclose", "amqp.reveal_auth_errors"),
-    renamed("route.from", "bind.exchange", "exchange").only(&["amqp091"]),
-    renamed("route.from", "bind.key", "topic").only(&["amqp091"]),
-    renamed("route.to", "routing_key", "topic").only(&["amqp091"]),
-    value("route.to", "reply", "first", "direct").only(&["amqp091"]),
-    value("route.to", "reply", "many", "direct").only(&["amqp091"]),
-    obsolete("listener", "amqp.max_hold", "a waiting message is not returned on a timer"),
-    obsolete("listener", "amqp.address_style", "addresses are always plain names"),
-    obsolete("broker", "amqp.consumer_timeout", "a route that cannot deliver stops consuming"),
-    obsolete("route.to", "declare.internal", "an internal exchange accepts no messages"),
+    row("listener", "amqp.disclose", Renamed("amqp.reveal_auth_errors")),
+    row("route.from", "bind.exchange", Renamed("exchange")).only(&["amqp091"]),
+    row("route.from", "bind.key", Renamed("topic")).only(&["amqp091"]),
+    row("route.to", "routing_key", Renamed("topic")).only(&["amqp091"]),
+    row("route.to", "reply", Change::Value("first", "direct")).only(&["amqp091"]),
+    row("route.to", "reply", Change::Value("many", "direct")).only(&["amqp091"]),
+    row("listener", "amqp.max_hold", Obsolete("a waiting message is not returned on a timer")),
+    row("listener", "amqp.address_style", Obsolete("addresses are always plain names")),
+    row("broker", "amqp.consumer_timeout", Obsolete("a route that cannot deliver stops consuming")),
+    row("route.to", "declare.internal", Obsolete("an internal exchange accepts no messages")),
 
     // NATS
-    renamed("route.from", "topic", "subject").only(&["nats"]),
-    renamed("route.from", "filter_subject", "subject").only(&["nats"]),
-    renamed("route.to", "topic", "subject").only(&["nats"]),
-    value("route.from", "provision", "update", "ensure").only(&["nats"]),
-    obsolete("broker", "nats.echo", "loop detection discards the gateway's own messages").only(&["nats"]),
-    obsolete("broker", "nats.jetstream", "`check --connect` verifies streams and buckets").only(&["nats"]),
-    obsolete("broker", "nats.randomize", "the addresses of `url` are tried in order").only(&["nats"]),
-    obsolete("broker", "nats.expect_cluster", "TLS verifies the identity of a server").only(&["nats"]),
-    obsolete("route.from", "ack_mode", "the server always confirms an acknowledgement").only(&["nats"]),
-    obsolete("route.from", "hold", "a waiting message is kept with progress acknowledgements").only(&["nats"]),
-    obsolete("route.from", "max_hold", "a waiting message is not returned on a timer"),
-    obsolete("route.to", "duplicate_window", "an unconfirmed message is always resent").only(&["nats"]),
-    obsolete("route.to", "retry_beyond_window", "an unconfirmed message is always resent").only(&["nats"]),
+    row("route.from", "topic", Renamed("subject")).only(&["nats"]),
+    row("route.from", "filter_subject", Renamed("subject")).only(&["nats"]),
+    row("route.to", "topic", Renamed("subject")).only(&["nats"]),
+    row("route.from", "provision", Change::Value("update", "ensure")).only(&["nats"]),
+    row("broker", "nats.echo", Obsolete("loop detection discards the gateway's own messages")).only(&["nats"]),
+    row("broker", "nats.jetstream", Obsolete("`check --connect` verifies streams and buckets")).only(&["nats"]),
+    row("broker", "nats.randomize", Obsolete("the addresses of `url` are tried in order")).only(&["nats"]),
+    row("broker", "nats.expect_cluster", Obsolete("TLS verifies the identity of a server")).only(&["nats"]),
+    row("route.from", "ack_mode", Obsolete("the server always confirms an acknowledgement")).only(&["nats"]),
+    row("route.from", "hold", Obsolete("a waiting message is kept with progress acknowledgements")).only(&["nats"]),
+    row("route.from", "max_hold", Obsolete("a waiting message is not returned on a timer")),
+    row("route.to", "duplicate_window", Obsolete("an unconfirmed message is always resent")).only(&["nats"]),
+    row("route.to", "retry_beyond_window", Obsolete("an unconfirmed message is always resent")).only(&["nats"]),
 
     // ZeroMQ
-    renamed("route.from", "prefix", "topic").only(&["zmq"]),
-    renamed("route.from", "demand", "subscribe_on_demand").only(&["zmq"]),
-    obsolete("listener", "zmq.tcp_keepalive", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("listener", "zmq.tcp_keepalive_intvl", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("listener", "zmq.tcp_keepalive_cnt", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("listener", "zmq.tcp_maxrt", SYSTEM_DEFAULT).only(&["zmq"]),
-    obsolete("listener", "zmq.tos", SYSTEM_DEFAULT).only(&["zmq"]),
-    obsolete("listener", "zmq.heartbeat_ttl", "peers use their own heartbeat timeout").only(&["zmq"]),
-    obsolete("broker", "zmq.tcp_keepalive", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("broker", "zmq.tcp_keepalive_intvl", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("broker", "zmq.tcp_keepalive_cnt", FIXED_KEEPALIVE).only(&["zmq"]),
-    obsolete("broker", "zmq.tcp_maxrt", SYSTEM_DEFAULT).only(&["zmq"]),
-    obsolete("broker", "zmq.tos", SYSTEM_DEFAULT).only(&["zmq"]),
-    obsolete("broker", "zmq.heartbeat_ttl", "peers use their own heartbeat timeout").only(&["zmq"]),
+    row("route.from", "prefix", Renamed("topic")).only(&["zmq"]),
+    row("route.from", "demand", Renamed("subscribe_on_demand")).only(&["zmq"]),
+    row("listener", "zmq.tcp_keepalive", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("listener", "zmq.tcp_keepalive_intvl", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("listener", "zmq.tcp_keepalive_cnt", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("listener", "zmq.tcp_maxrt", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("listener", "zmq.tos", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("listener", "zmq.heartbeat_ttl", Obsolete("peers use their own heartbeat timeout")).only(&["zmq"]),
+    row("broker", "zmq.tcp_keepalive", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("broker", "zmq.tcp_keepalive_intvl", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("broker", "zmq.tcp_keepalive_cnt", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("broker", "zmq.tcp_maxrt", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("broker", "zmq.tos", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("broker", "zmq.heartbeat_ttl", Obsolete("peers use their own heartbeat timeout")).only(&["zmq"]),
 
     // weida
-    renamed("listener", "companion", "acl_query_path").only(&["weida"]),
-    obsolete("listener", "shards", "a listener has one socket").only(&["weida"]),
-    renamed("route.from", "filter", "topic").only(&["weida"]),
+    row("listener", "companion", Renamed("acl_query_path")).only(&["weida"]),
+    row("listener", "shards", Obsolete("a listener has one socket")).only(&["weida"]),
+    row("route.from", "filter", Renamed("topic")).only(&["weida"]),
 
     // Common guesses
-    mistake("broker", "address", "rename it to `url`, and start the value with a scheme"),
-    mistake("", "log_level", USE_LOG_LEVEL),
-    mistake("gateway", "log_level", USE_LOG_LEVEL),
-    mistake("admin", "port", "replace it with `bind = \"127.0.0.1:PORT\"`"),
-    mistake("broker", "vhost", "remove it, and append `/` and the virtual host to `url`"),
-    mistake("route", "disabled", "replace it with `enabled = false`"),
-    mistake("broker", "user", "rename it to `username`"),
-    mistake("broker", "type", "remove it; the scheme of `url` selects the protocol"),
-    mistake("listener", "address", "rename it to `bind`"),
-    mistake("listener", "type", "rename it to `protocol`"),
-    mistake("route", "source", "rename it to `from`"),
-    mistake("route", "sink", "rename it to `to`"),
-    mistake("route", "destination", "rename it to `to`"),
-    mistake("route", "guarantee", "rename it to `delivery`"),
-    mistake("route", "best_effort", "replace it with `delivery = \"at-most-once\"`"),
-    mistake("route", "complete_at", "rename it to `ack_on`"),
-    mistake("route", "loop_guard", "rename it to `allow_cycle`"),
-    mistake("route", "confirm_timeout", "rename it to `attempt_timeout`"),
-    mistake("route", "publish_timeout", "rename it to `attempt_timeout`"),
-    mistake("route", "max_pending_requests", "rename it to `max_pending_replies`"),
-    mistake("route", "ordered", "replace it with `ordering = \"total\"`"),
+    row("broker", "address", Mistake("rename it to `url`, and start the value with a scheme")),
+    row("", "log_level", Mistake(USE_LOG_LEVEL)),
+    row("gateway", "log_level", Mistake(USE_LOG_LEVEL)),
+    row("admin", "port", Mistake("replace it with `bind = \"127.0.0.1:PORT\"`")),
+    row("broker", "vhost", Mistake("remove it, and append `/` and the virtual host to `url`")),
+    row("route", "disabled", Mistake("replace it with `enabled = false`")),
+    row("broker", "user", Mistake("rename it to `username`")),
+    row("broker", "type", Mistake("remove it; the scheme of `url` selects the protocol")),
+    row("listener", "address", Mistake("rename it to `bind`")),
+    row("listener", "type", Mistake("rename it to `protocol`")),
+    row("route", "source", Mistake("rename it to `from`")),
+    row("route", "sink", Mistake("rename it to `to`")),
+    row("route", "destination", Mistake("rename it to `to`")),
+    row("route", "guarantee", Mistake("rename it to `delivery`")),
+    row("route", "best_effort", Mistake("replace it with `delivery = \"at-most-once\"`")),
+    row("route", "complete_at", Mistake("rename it to `ack_on`")),
+    row("route", "loop_guard", Mistake("rename it to `allow_cycle`")),
+    row("route", "confirm_timeout", Mistake("rename it to `attempt_timeout`")),
+    row("route", "publish_timeout", Mistake("rename it to `attempt_timeout`")),
+    row("route", "max_pending_requests", Mistake("rename it to `max_pending_replies`")),
+    row("route", "ordered", Mistake("replace it with `ordering = \"total\"`")),
 ];
 
 /// One difference between an earlier version of the configuration and this one.
@@ -152,7 +154,7 @@ pub struct Row {
 pub enum Change {
     /// Moves the key to this path.
     Renamed(&'static str),
-    /// Replaces the first value with the second. `true` and `false` stand for booleans.
+    /// Replaces the first value with the second. The first may be a boolean.
     Value(&'static str, &'static str),
     /// Removes the key with warning W020, which gives this reason.
     Obsolete(&'static str),
@@ -169,31 +171,9 @@ const fn row(table: &'static str, key: &'static str, change: Change) -> Row {
     }
 }
 
-const fn renamed(table: &'static str, old: &'static str, new: &'static str) -> Row {
-    row(table, old, Change::Renamed(new))
-}
-
-const fn value(
-    table: &'static str,
-    key: &'static str,
-    old: &'static str,
-    new: &'static str,
-) -> Row {
-    row(table, key, Change::Value(old, new))
-}
-
-const fn obsolete(table: &'static str, key: &'static str, reason: &'static str) -> Row {
-    row(table, key, Change::Obsolete(reason))
-}
-
-const fn mistake(table: &'static str, key: &'static str, help: &'static str) -> Row {
-    row(table, key, Change::Mistake(help))
-}
-
 impl Row {
     /// Restricts the row to some protocols.
-    #[must_use]
-    pub const fn only(self, protocols: &'static [&'static str]) -> Self {
+    const fn only(self, protocols: &'static [&'static str]) -> Self {
         Self { protocols, ..self }
     }
 }
@@ -222,16 +202,14 @@ pub fn upgrade(
             continue;
         }
         match row.change {
-            Change::Renamed(new) => rename(&mut section, row.key, new, out),
-            Change::Value(old, new) => {
-                replace(Arc::make_mut(&mut section.table), row.key, old, new)
-            }
-            Change::Obsolete(reason) => {
+            Renamed(new) => rename(&mut section, row.key, new, out),
+            Change::Value(old, new) => replace(&mut section, row.key, old, new),
+            Obsolete(reason) => {
                 let message = format!("`{}` is obsolete and has no effect: {reason}", row.key);
                 out.warning("W020", section.key(row.key), message, "remove it");
                 Arc::make_mut(&mut section.table).remove(row.key);
             }
-            Change::Mistake(_) => {}
+            Mistake(_) => {}
         }
     }
     section
@@ -240,7 +218,7 @@ pub fn upgrade(
 /// Returns the current name of a top-level table.
 pub(super) fn top_level_name(key: &str) -> &str {
     let renamed = ROWS.iter().find_map(|row| match row.change {
-        Change::Renamed(new) if row.table.is_empty() && row.key == key => Some(new),
+        Renamed(new) if row.table.is_empty() && row.key == key => Some(new),
         _ => None,
     });
     renamed.unwrap_or(key)
@@ -249,7 +227,7 @@ pub(super) fn top_level_name(key: &str) -> &str {
 /// Returns the help for an unknown key that is a common guess.
 pub(super) fn help_for(table: &str, key: &str) -> Option<&'static str> {
     ROWS.iter().find_map(|row| match row.change {
-        Change::Mistake(help) if row.table == table && row.key == key => Some(help),
+        Mistake(help) if row.table == table && row.key == key => Some(help),
         _ => None,
     })
 }
@@ -260,14 +238,13 @@ fn rename(section: &mut Section, old: &str, new: &str, out: &mut Diagnostics) {
     let Some(mut entry) = table.remove(old) else {
         return;
     };
-    let (old_parent, old_key) = old.rsplit_once('.').unwrap_or(("", old));
-    let (new_parent, new_key) = new.rsplit_once('.').unwrap_or(("", new));
+    let ((old_parent, old_key), (new_parent, new_key)) = (split(old), split(new));
     entry.key = new_key.to_owned();
     entry.written = (old_parent == new_parent).then(|| old_key.to_owned());
     let parent = table.make_table(new_parent, &entry.origin);
     if !parent.is_some_and(|parent| combine(parent, entry)) {
-        let message = format!("`{old}` is the old name of `{new}`, and both are set");
-        out.error("E010", location, message, format!("remove `{old}`"));
+        report!(out, error "E010" at location,
+            "`{old}` is the old name of `{new}`, and both are set"; help: "remove `{old}`");
     }
 }
 
@@ -279,11 +256,8 @@ fn combine(table: &mut Table, entry: Entry) -> bool {
     };
     match (&mut present.node.value, &entry.node.value) {
         (Value::Table(present), Value::Table(added)) => {
-            let present = Arc::make_mut(present);
-            added
-                .entries
-                .iter()
-                .all(|entry| combine(present, entry.clone()))
+            let mut entries = added.entries.iter().cloned();
+            entries.all(|entry| combine(Arc::make_mut(present), entry))
         }
         (Value::Array(present), Value::Array(added))
             if added.iter().all(|item| item.table().is_some()) =>
@@ -301,12 +275,10 @@ fn combine(table: &mut Table, entry: Entry) -> bool {
     }
 }
 
-fn replace(table: &mut Table, key: &str, old: &str, new: &str) {
-    if let Some(entry) = table.find_mut(key)
+fn replace(section: &mut Section, key: &str, old: &str, new: &str) {
+    if let Some(entry) = Arc::make_mut(&mut section.table).find_mut(key)
         && entry.node.value.scalar().is_some_and(|text| text == old)
     {
-        entry.node.value = new
-            .parse()
-            .map_or_else(|_| Value::Text(new.to_owned()), Value::Bool);
+        entry.node.value = Value::Text(new.to_owned());
     }
 }

@@ -24,6 +24,13 @@ pub fn is_secret(key: &str) -> bool {
         })
 }
 
+/// Returns whether `text` matches `[A-Z_][A-Z0-9_]*`, as environment variables usually do.
+pub(super) fn is_variable_name(text: &str) -> bool {
+    let is_initial = |letter: char| letter.is_ascii_uppercase() || letter == '_';
+    let is_valid = |letter: char| is_initial(letter) || letter.is_ascii_digit();
+    text.starts_with(is_initial) && text.chars().all(is_valid)
+}
+
 /// Hides the password of every URL in `text`.
 #[must_use]
 pub fn mask_urls(text: &str) -> String {
@@ -51,9 +58,14 @@ pub(super) fn mask_line(line: &str) -> String {
             .take_while(|letter| letter.is_alphanumeric() || matches!(letter, '_' | '-'))
             .copied()
             .collect();
-        if is_secret(&key.iter().rev().collect::<String>())
-            && let Some(value) = value_after(&letters, index + 1)
-        {
+        let key: String = key.iter().rev().collect();
+        let Some(value) = value_after(&letters, index + 1) else {
+            continue;
+        };
+        // A secret may have been pasted in place of the name of its variable.
+        let is_pasted = key.strip_suffix("_env").is_some_and(is_secret)
+            && !is_variable_name(&String::from_iter(&letters[value.clone()]));
+        if is_secret(&key) || is_pasted {
             letters[value].fill('*');
         }
     }

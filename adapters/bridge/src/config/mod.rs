@@ -61,8 +61,7 @@ pub use reader::Reader;
 pub use section::{Context, Section};
 pub use tables::*;
 pub use units::{
-    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_duration, format_size,
-    parse_duration, parse_size,
+    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_size,
 };
 pub use values::{Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Secret, Size, Time};
 
@@ -75,4 +74,22 @@ pub trait Config:
 impl<T> Config for T where
     T: DeserializeOwned + JsonSchema + PartialEq + Clone + Debug + Send + Sync + 'static
 {
+}
+
+/// Adds an error or a warning to [`Diagnostics`]. The message and the help are format strings.
+///
+/// ```
+/// # use weida_bridge::config::{Diagnostics, Section};
+/// # let (mut diagnostics, section, max) = (Diagnostics::default(), Section::default(), 2);
+/// # let out = &mut diagnostics;
+/// weida_bridge::report!(out, error "E007" at section.value("qos"),
+///     "the broker supports at most QoS {max}"; help: "write `qos = {max}`");
+/// # assert!(diagnostics.has_errors());
+/// ```
+#[macro_export]
+macro_rules! report {
+    ($out:expr, $severity:ident $code:literal at $location:expr,
+     $message:literal $(, $argument:expr)*; help: $($help:tt)+) => {
+        $out.$severity($code, $location, format!($message $(, $argument)*), format!($($help)+))
+    };
 }

@@ -14,7 +14,7 @@ use super::{Config, Diagnostics, Location, Section, advice, legacy, nearest};
 const MAX_RETRIES: usize = 200;
 
 /// Reads the structs that share one table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reader {
     section: Section,
     progress: RefCell<Progress>,
@@ -29,20 +29,14 @@ impl Reader {
     pub(super) fn new(section: Section) -> Self {
         Self {
             section,
-            progress: RefCell::default(),
-            schemas: Vec::new(),
-            missing: Vec::new(),
-            known_keys: OnceCell::new(),
+            ..Self::default()
         }
     }
 
     /// Marks keys as known, because the caller reads them in another way.
     pub fn skip(&mut self, keys: &[&'static str]) {
-        let fields = &mut self.progress.get_mut().fields;
-        fields
-            .entry(id(&*self.section.table))
-            .or_default()
-            .extend(keys);
+        let (fields, table) = (&mut self.progress.get_mut().fields, &*self.section.table);
+        fields.entry(id(table)).or_default().extend(keys);
     }
 
     /// Reads the keys that `T` has.
@@ -73,7 +67,7 @@ impl Reader {
                 Err(error) => error,
             };
             let can_retry = culprit.is_some();
-            let culprit = culprit.map_or_else(|| self.whole_table(&root), |culprit| *culprit);
+            let culprit = culprit.unwrap_or_else(|| Culprit::new(&root, &self.section.path, false));
             self.report(&problem, &culprit, schema.get_or_init(schema::of::<T>), out);
             if !can_retry || !self.progress.get_mut().dropped.insert(culprit.id) {
                 break;
@@ -85,22 +79,8 @@ impl Reader {
 
     /// Returns the fields of the structs that `table` was read into.
     pub(super) fn fields(&self, table: &Table) -> Vec<&'static str> {
-        self.progress
-            .borrow()
-            .fields
-            .get(&id(table))
-            .cloned()
-            .unwrap_or_default()
-    }
-
-    fn whole_table(&self, root: &Node) -> Culprit {
-        Culprit {
-            id: id(root),
-            value: root.value.clone(),
-            location: self.section.location(),
-            keys: Vec::new(),
-            is_item: false,
-        }
+        let progress = self.progress.borrow();
+        progress.fields.get(&id(table)).cloned().unwrap_or_default()
     }
 
     fn report(&mut self, problem: &Problem, culprit: &Culprit, root: &Json, out: &mut Diagnostics) {
@@ -114,21 +94,18 @@ impl Reader {
         };
         // Serde names only the first missing key. The schema has the others.
         let schema = schema::table(schema).unwrap_or(schema);
-        let required = schema["required"].as_array().into_iter().flatten();
+        let required = schema::items(&schema["required"]);
         for key in required.filter_map(Json::as_str).chain([*first]) {
             let is_secret = schema["properties"][key]["x-type"] == "secret";
             if table.get(key).is_some() || (is_secret && !table.secret_forms(key).is_empty()) {
                 continue;
             }
-            let location =
-                Location::new(&culprit.location.origin, join(&culprit.location.path, key));
+            let outer = &culprit.location;
+            let location = Location::new(&outer.origin, join(&outer.path, key));
             let message = format!("`{key}` is missing");
             let help = advice::missing(key, &schema["properties"][key]);
-            if table
-                .entries
-                .iter()
-                .any(|entry| nearest(&entry.key, [key]).is_some())
-            {
+            let is_similar = |entry: &Entry| nearest(&entry.key, [key]).is_some();
+            if table.entries.iter().any(is_similar) {
                 self.missing.push((location, message, help));
             } else {
                 out.error("E009", location, message, help);
@@ -162,7 +139,7 @@ impl Reader {
         for entry in &table.entries {
             let key_path = join(path, &entry.key);
             if fields.contains(&entry.key.as_str()) {
-                for inner in entry.node.items().iter().filter_map(Node::table) {
+                for inner in entry.node.tables() {
                     self.check_keys(inner, &key_path, misspelled, out);
                 }
             } else if !progress.secrets.contains(&id(&entry.node)) {
@@ -172,11 +149,8 @@ impl Reader {
                     written: entry.written.clone(),
                     ..Location::new(&entry.origin, join(&self.section.path, &key_path))
                 };
-                let code = if entry.origin.is_env() {
-                    "E014"
-                } else {
-                    "E003"
-                };
+                let is_override = entry.origin.is_env();
+                let code = if is_override { "E014" } else { "E003" };
                 out.error(code, location, format!("unknown key `{}`", entry.key), help);
             }
         }
@@ -195,64 +169,44 @@ impl Reader {
             return (help.to_owned(), None);
         }
         let known = self.known_keys.get_or_init(|| self.list_known_keys());
-        let own = known
-            .iter()
-            .filter(|known| known.table == kind && known.protocol == Some(OWN));
-        let candidates = fields
-            .iter()
-            .copied()
-            .chain(own.map(|known| known.key.as_str()));
+        let own = known.iter().filter(|known| known.protocol == Some(OWN));
+        let (here, nested): (Vec<_>, Vec<_>) = own.partition(|known| known.table == kind);
+        let here = here.iter().map(|known| known.key.as_str());
         // A second `[[route]]` is fine, but a second value for a key is not.
-        let is_table = entry.node.items().iter().any(|item| item.table().is_some());
-        let meant = nearest(
-            &entry.key,
-            candidates.filter(|key| is_table || table.get(key).is_none()),
-        );
-        let section = &self.section.kind;
-        // A key may be both misspelled and outside its nested table.
-        let mut nested = known
-            .iter()
-            .filter(|known| known.protocol == Some(OWN) && known.table != kind);
-        let nested = nested
-            .find(|known| known.key != entry.key && nearest(&entry.key, [&*known.key]).is_some());
-        let nested = nested.and_then(|similar| {
-            let help = advice::misplaced(&similar.key, &kind, section, known)?;
-            Some(format!("rename it to `{}`, and {help}", similar.key))
-        });
-        match (
-            advice::misplaced(&entry.key, &kind, section, known).or(nested),
-            meant,
-        ) {
-            (Some(help), None) => (help, None),
-            (_, Some(key)) => (format!("did you mean `{key}`?"), Some(key.to_owned())),
-            (None, None) if fields.is_empty() => ("remove it".to_owned(), None),
-            (None, None) => (
-                format!("remove it; the keys here are {}", fields.join(", ")),
-                None,
-            ),
+        let is_table = entry.node.tables().next().is_some();
+        let is_free = |key: &&str| is_table || table.get(key).is_none();
+        let candidates = fields.iter().copied().chain(here).filter(is_free);
+        if let Some(key) = nearest(&entry.key, candidates) {
+            return (format!("did you mean `{key}`?"), Some(key.to_owned()));
         }
+        let misplaced = |key: &str| advice::misplaced(key, &kind, &self.section.kind, known);
+        // A key may be both misspelled and outside its nested table.
+        let help = misplaced(&entry.key).or_else(|| {
+            let mut keys = nested.iter().map(|known| known.key.as_str());
+            let key =
+                keys.find(|key| *key != entry.key && nearest(&entry.key, [*key]).is_some())?;
+            Some(format!("rename it to `{key}`, and {}", misplaced(key)?))
+        });
+        let help = help.unwrap_or_else(|| match fields {
+            [] => "remove it".to_owned(),
+            _ => format!("remove it; the keys here are {}", fields.join(", ")),
+        });
+        (help, None)
     }
 
     /// Lists the keys of the structs that were read, followed by those of the configuration.
     fn list_known_keys(&self) -> Vec<KnownKey> {
-        let own = self
-            .schemas
-            .iter()
-            .flat_map(|schema| schema::keys(&schema(), &self.section.kind));
-        let own = own.map(|(table, key)| KnownKey {
+        let Section { kind, context, .. } = &self.section;
+        let keys = |schema: &fn() -> Json| schema::keys(&schema(), kind);
+        let own = |(table, key)| KnownKey {
             table,
             key,
             protocol: Some(OWN),
             repeated: false,
-        });
-        own.chain(
-            self.section
-                .context
-                .known_keys
-                .iter()
-                .flat_map(|list| list()),
-        )
-        .collect()
+        };
+        let own = self.schemas.iter().flat_map(keys).map(own);
+        let others = context.known_keys.iter().flat_map(|list| list());
+        own.chain(others).collect()
     }
 }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::tree::{Entry, Node, Origin, Table, Value as Toml, join};
+use super::tree::{Entry, Origin, Table, Value as Toml, join};
 use super::{Config, Diagnostics, Reader, Section};
 
 /// A key that is valid in some table.
@@ -48,9 +48,8 @@ pub fn ordered<T: Config>() -> Value {
             }
             entry
         });
-        Arc::new(Table {
-            entries: entries.collect(),
-        })
+        let entries = entries.collect();
+        Arc::new(Table { entries })
     }
 
     fn annotate(schema: &mut Value, skeleton: &Table, reader: &Reader) {
@@ -59,7 +58,7 @@ pub fn ordered<T: Config>() -> Value {
         };
         schema["x-order"] = reader.fields(skeleton).into();
         for entry in &skeleton.entries {
-            for inner in entry.node.items().iter().filter_map(Node::table) {
+            for inner in entry.node.tables() {
                 annotate(&mut schema["properties"][&entry.key], inner, reader);
             }
         }
@@ -91,10 +90,8 @@ fn simplify(schema: &mut Value) {
     {
         object.insert("type".to_owned(), only.clone());
     }
-    if object
-        .get("anyOf")
-        .is_some_and(|options| options.get(1).is_none())
-    {
+    let is_single = |options: &Value| options.get(1).is_none();
+    if object.get("anyOf").is_some_and(is_single) {
         let options = object.remove("anyOf").unwrap_or_default();
         for (keyword, value) in options[0].as_object().into_iter().flatten() {
             object.entry(keyword).or_insert_with(|| value.clone());
@@ -103,12 +100,8 @@ fn simplify(schema: &mut Value) {
     }
     for (keyword, value) in object.iter_mut() {
         match (keyword.as_str(), value) {
-            ("properties", Value::Object(keys)) => {
-                keys.values_mut().for_each(simplify);
-            }
-            ("anyOf" | "oneOf", Value::Array(options)) => {
-                options.iter_mut().for_each(simplify);
-            }
+            ("properties", Value::Object(keys)) => keys.values_mut().for_each(simplify),
+            ("anyOf" | "oneOf", Value::Array(options)) => options.iter_mut().for_each(simplify),
             ("items" | "additionalProperties", inner) => simplify(inner),
             _ => {}
         }
@@ -129,10 +122,14 @@ fn simplify(schema: &mut Value) {
     }
 }
 
+/// Returns the items of an array, or none for another value.
+pub(super) fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
 /// Returns the alternatives of a schema, which may be none.
 pub fn alternatives(schema: &Value) -> impl Iterator<Item = &Value> {
-    let lists = [&schema["anyOf"], &schema["oneOf"]];
-    lists.into_iter().filter_map(Value::as_array).flatten()
+    items(&schema["anyOf"]).chain(items(&schema["oneOf"]))
 }
 
 /// Returns the schema of the table that a key holds, directly, in an array or as an alternative.
@@ -141,11 +138,8 @@ pub fn table(schema: &Value) -> Option<&Value> {
     if schema.get("properties").is_some() {
         return Some(schema);
     }
-    schema
-        .get("items")
-        .into_iter()
-        .chain(alternatives(schema))
-        .find_map(table)
+    let item = schema.get("items").into_iter();
+    item.chain(alternatives(schema)).find_map(table)
 }
 
 /// Like [`table`], for modification.
@@ -153,30 +147,21 @@ pub fn table_mut(schema: &mut Value) -> Option<&mut Value> {
     if schema.get("properties").is_some() {
         return Some(schema);
     }
-    schema
-        .as_object_mut()?
-        .iter_mut()
-        .find_map(|(keyword, value)| match (keyword.as_str(), value) {
-            ("items", items) => table_mut(items),
-            ("anyOf" | "oneOf", Value::Array(options)) => options.iter_mut().find_map(table_mut),
-            _ => None,
-        })
+    let mut keywords = schema.as_object_mut()?.iter_mut();
+    keywords.find_map(|(keyword, value)| match (keyword.as_str(), value) {
+        ("items", item) => table_mut(item),
+        ("anyOf" | "oneOf", Value::Array(options)) => options.iter_mut().find_map(table_mut),
+        _ => None,
+    })
 }
 
 /// Returns the keys of a table with their schemas, in declaration order if that is known.
 pub fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
     let table = table(schema).unwrap_or(&Value::Null);
-    let mut keys: Vec<_> = table["properties"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .collect();
+    let mut keys = Vec::from_iter(table["properties"].as_object().into_iter().flatten());
     keys.sort_by_key(|(key, inner)| {
         let field = inner["x-form-of"].as_str().unwrap_or(key);
-        table["x-order"]
-            .as_array()?
-            .iter()
-            .position(|name| name == field)
+        items(&table["x-order"]).position(|name| name == field)
     });
     keys.into_iter()
 }
@@ -184,36 +169,25 @@ pub fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
 /// Returns the fixed values that a key accepts, each with its description.
 #[must_use]
 pub fn choices(schema: &Value) -> Vec<(&Value, &str)> {
-    let listed = schema["enum"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|value| (value, ""));
-    let constant = schema
-        .get("const")
-        .map(|value| (value, schema["description"].as_str().unwrap_or("")));
-    listed
-        .chain(constant)
-        .chain(alternatives(schema).flat_map(choices))
-        .collect()
+    let description = schema["description"].as_str().unwrap_or_default();
+    let mut found = Vec::from_iter(items(&schema["enum"]).map(|value| (value, "")));
+    found.extend(schema.get("const").map(|value| (value, description)));
+    found.extend(alternatives(schema).flat_map(choices));
+    found
 }
 
 /// Returns the description of a key on one line.
 #[must_use]
 pub fn description(schema: &Value) -> String {
-    let words = schema["description"]
-        .as_str()
-        .unwrap_or_default()
-        .split_whitespace();
-    words.collect::<Vec<_>>().join(" ")
+    let text = schema["description"].as_str().unwrap_or_default();
+    Vec::from_iter(text.split_whitespace()).join(" ")
 }
 
 /// Returns a valid value in TOML syntax, with `"..."` for a free-form string.
 #[must_use]
 pub fn example(schema: &Value) -> String {
-    let default = schema
-        .get("default")
-        .filter(|value| !value.is_object() && !value.is_array());
+    let is_scalar = |value: &&Value| !value.is_object() && !value.is_array();
+    let default = schema.get("default").filter(is_scalar);
     let choice = choices(schema).first().map(|(value, _)| *value);
     if let Some(value) = default.or(choice).or_else(|| schema["examples"].get(0)) {
         return value.to_string();
@@ -223,16 +197,13 @@ pub fn example(schema: &Value) -> String {
         Some("integer" | "number") => schema["minimum"].as_u64().unwrap_or(0).max(1).to_string(),
         Some("array") => format!("[{}]", example(&schema["items"])),
         Some("object") => {
-            let required = schema["required"].as_array().into_iter().flatten();
-            let mut keys: Vec<&str> = required.filter_map(Value::as_str).collect();
+            let mut keys = Vec::from_iter(items(&schema["required"]).filter_map(Value::as_str));
             if keys.is_empty() {
                 keys.push(properties(schema).next().map_or("name", |(key, _)| key));
             }
             let entry = |key: &&str| format!("{key} = {}", example(&schema["properties"][key]));
-            format!(
-                "{{ {} }}",
-                keys.iter().map(entry).collect::<Vec<_>>().join(", ")
-            )
+            let entries: Vec<String> = keys.iter().map(entry).collect();
+            format!("{{ {} }}", entries.join(", "))
         }
         _ => alternatives(schema)
             .next()

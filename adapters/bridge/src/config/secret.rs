@@ -1,7 +1,9 @@
 //! Resolves a secret that is given inline, in an environment variable or in a file.
 
+use super::mask::is_variable_name;
 use super::tree::{Entry, join};
 use super::{Context, Diagnostics, Location, Secret, files};
+use crate::report;
 
 /// Returns the secret `name` of the table at `path`, given the forms of it that are set.
 pub(super) fn resolve(
@@ -17,14 +19,28 @@ pub(super) fn resolve(
         ..Location::new(&entry.origin, join(path, &entry.key))
     };
     if forms.len() > 1 {
-        let message = format!("both `{}` and `{}` are set", first.key, entry.key);
-        out.error("E012", key, message, format!("remove `{}`", first.key));
+        report!(out, error "E012" at key, "both `{}` and `{}` are set", first.key, entry.key;
+            help: "remove `{}`", first.key);
         return None;
     }
     let text = entry.node.text()?;
     let value = Location::new(&entry.node.origin, key.path.clone());
     match entry.key.strip_prefix(name) {
-        Some("_env") => from_variable(name, text, &value, context, out),
+        Some("_env") => {
+            let secret = context.variable(text).map(Secret::new);
+            if secret.is_none() && is_variable_name(text) {
+                report!(out, error "E013" at value, "the environment variable {text} is not set";
+                    help: "set {text} where the gateway starts, or use `{name}_file` instead");
+            } else if secret.is_none() {
+                // The text is probably the secret itself. The excerpt of `key` omits it.
+                report!(out, error "E013" at key,
+                    "`{name}_env` takes the NAME of an environment variable, but no variable of \
+                     the given name is set";
+                    help: "put the secret in a variable and write only its name, without `$`, as \
+                           in `{name}_env = \"{}\"`", name.to_ascii_uppercase());
+            }
+            secret
+        }
         Some("_file") => from_file(text, &value, context, out),
         _ => {
             let message = format!("`{name}` is a secret, but is written in the configuration");
@@ -40,52 +56,28 @@ pub(super) fn resolve(
                 out.warning("W001", key, message, help);
                 return Some(Secret::new(text));
             }
-            let help = format!("{help}; or set `allow_inline_secrets = true` in `[gateway]`");
-            out.error("E012", key, message, help);
+            report!(out, error "E012" at key, "{message}";
+                help: "{help}; or set `allow_inline_secrets = true` in `[gateway]`");
             None
         }
     }
 }
 
-fn from_variable(
-    name: &str,
-    variable: &str,
-    location: &Location,
-    context: &Context,
-    out: &mut Diagnostics,
-) -> Option<Secret> {
-    let secret = context.variable(variable).map(Secret::new);
-    if secret.is_none() {
-        let message = format!("the environment variable {variable} is not set");
-        let help = match variable.trim_matches(['$', '{', '}']) {
-            bare if bare != variable => format!("write `{name}_env = \"{bare}\"`"),
-            _ => format!("set {variable} where the gateway starts, or use `{name}_file` instead"),
-        };
-        out.error("E013", location, message, help);
-    }
-    secret
-}
-
 fn from_file(
     path: &str,
-    location: &Location,
+    value: &Location,
     context: &Context,
     out: &mut Diagnostics,
 ) -> Option<Secret> {
     let path = context.resolve(path.as_ref());
-    let bytes = zeroize::Zeroizing::new(files::read(&path, location, out)?);
-    files::check_private(&path, location, out);
+    let bytes = zeroize::Zeroizing::new(files::read(&path, value, out)?);
+    files::check_private(&path, value, out);
     let problem = match str::from_utf8(bytes.strip_suffix(b"\n").unwrap_or(&bytes)) {
         Ok("") => "is empty",
         Ok(text) => return Some(Secret::new(text)),
         Err(_) => "is not UTF-8",
     };
-    let message = format!("{} {problem}", path.display());
-    out.error(
-        "E013",
-        location,
-        message,
-        "write the secret into the file as one line of text",
-    );
+    report!(out, error "E013" at value, "{} {problem}", path.display();
+        help: "write the secret into the file as one line of text");
     None
 }

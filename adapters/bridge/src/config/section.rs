@@ -7,8 +7,9 @@ use std::sync::Arc;
 use super::mask::is_secret;
 use super::reader::Reader;
 use super::schema::KnownKey;
-use super::tree::{Entry, Node, Origin, Table, Value, join};
+use super::tree::{Entry, Node, Origin, Table, Value, join, split};
 use super::{Config, Diagnostics, Location};
+use crate::report;
 
 /// What is needed to interpret the values of a configuration.
 #[derive(Clone, Default)]
@@ -47,9 +48,7 @@ impl Context {
 /// Omits the environment, which may contain secrets.
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context")
-            .field("folder", &self.folder)
-            .finish_non_exhaustive()
+        f.debug_tuple("Context").field(&self.folder).finish()
     }
 }
 
@@ -88,8 +87,12 @@ impl Section {
         self.table.find(path).or_else(|| {
             let form = |suffix| self.table.find(&format!("{path}{suffix}"));
             let entry = form("_file").or_else(|| form("_env"))?;
-            is_secret(path.rsplit('.').next()?).then_some(entry)
+            is_secret(split(path).1).then_some(entry)
         })
+    }
+
+    fn node(&self, path: &str) -> Option<&Node> {
+        self.table.find(path).map(|entry| &entry.node)
     }
 
     /// Returns whether the key is set. A secret counts in any of its three forms.
@@ -101,22 +104,20 @@ impl Section {
     /// Returns whether the value is a table.
     #[must_use]
     pub fn is_table(&self, path: &str) -> bool {
-        self.table
-            .find(path)
-            .is_some_and(|entry| entry.node.table().is_some())
+        self.node(path).and_then(Node::table).is_some()
     }
 
     /// Returns the value if it is a string.
     #[must_use]
     pub fn text(&self, path: &str) -> Option<&str> {
-        self.table.find(path)?.node.text()
+        self.node(path)?.text()
     }
 
     /// Returns a single string, or the strings of an array.
     #[must_use]
     pub fn texts(&self, path: &str) -> Vec<&str> {
-        let items = self.table.find(path).map(|entry| entry.node.items());
-        items.into_iter().flatten().filter_map(Node::text).collect()
+        let items = self.node(path).map(Node::items).unwrap_or_default();
+        items.iter().filter_map(Node::text).collect()
     }
 
     /// Returns the keys of the table in file order.
@@ -165,7 +166,7 @@ impl Section {
     /// Returns a nested table, which is empty if the value is absent or not a table.
     #[must_use]
     pub fn section(&self, path: &str) -> Self {
-        let table = self.table.find(path).and_then(|entry| entry.node.table());
+        let table = self.node(path).and_then(Node::table);
         Self {
             table: table.cloned().unwrap_or_default(),
             origin: self.key(path).origin,
@@ -179,7 +180,7 @@ impl Section {
     #[must_use]
     pub fn sections(&self, path: &str) -> Vec<Self> {
         let array = self.section(path);
-        let items = self.table.find(path).map(|entry| entry.node.items());
+        let items = self.node(path).map(Node::items).unwrap_or_default();
         let section = |(index, item): (usize, &Node)| {
             Some(Self {
                 table: Arc::clone(item.table()?),
@@ -188,12 +189,7 @@ impl Section {
                 ..array.clone()
             })
         };
-        items
-            .into_iter()
-            .flatten()
-            .enumerate()
-            .filter_map(section)
-            .collect()
+        items.iter().enumerate().filter_map(section).collect()
     }
 
     /// Resolves a path against the folder of the configuration file.
@@ -225,15 +221,11 @@ impl Section {
     /// `subject`, such as "a source without acknowledgements".
     pub fn reject(&self, paths: &[&str], subject: &str, out: &mut Diagnostics) {
         for path in paths {
-            let Some(entry) = self.entry(path) else {
-                continue;
-            };
-            let key = join(
-                path.rsplit_once('.').map_or("", |(parent, _)| parent),
-                &entry.key,
-            );
-            let message = format!("`{key}` has no effect on {subject}");
-            out.error("E045", self.key(path), message, format!("remove `{key}`"));
+            if let Some(entry) = self.entry(path) {
+                let key = join(split(path).0, &entry.key);
+                report!(out, error "E045" at self.key(path), "`{key}` has no effect on {subject}";
+                    help: "remove `{key}`");
+            }
         }
     }
 
@@ -260,33 +252,24 @@ impl Section {
     /// Lists every value that is not a table, with its location. Secrets are not hidden.
     #[must_use]
     pub fn values(&self) -> Vec<(Location, serde_json::Value)> {
-        let mut values = Vec::new();
-        for entry in &self.table.entries {
-            let path = join(&self.path, &entry.key);
-            let items = entry.node.items();
-            if items.is_empty() || items.iter().any(|item| item.table().is_none()) {
-                values.push((
-                    Location::new(&entry.origin, path),
-                    entry.node.value.to_json(false),
-                ));
-                continue;
-            }
-            for (index, item) in items.iter().enumerate() {
-                let path = match entry.node.table() {
-                    Some(_) => path.clone(),
-                    None => join(&path, &item.label(index)),
-                };
-                let table = item.table().cloned().unwrap_or_default();
-                values.extend(
-                    Self {
-                        table,
-                        path: path.into(),
-                        ..self.clone()
-                    }
-                    .values(),
-                );
-            }
-        }
-        values
+        values(&self.table, &self.path)
     }
+}
+
+fn values(table: &Table, path: &str) -> Vec<(Location, serde_json::Value)> {
+    let mut found = Vec::new();
+    for entry in &table.entries {
+        let (path, items) = (join(path, &entry.key), entry.node.items());
+        if let Some(inner) = entry.node.table() {
+            found.extend(values(inner, &path));
+        } else if !items.is_empty() && entry.node.tables().count() == items.len() {
+            for (index, inner) in entry.node.tables().enumerate() {
+                found.extend(values(inner, &join(&path, &items[index].label(index))));
+            }
+        } else {
+            let json = entry.node.value.to_json(false);
+            found.push((Location::new(&entry.origin, path), json));
+        }
+    }
+    found
 }

@@ -10,8 +10,10 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_core::Fingerprint;
 
-use super::{Count, DAY, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Secret, Size, Time};
-use crate::Reconnect;
+use super::{
+    Count, DAY, Diagnostics, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Secret, Section, Size, Time,
+};
+use crate::{Reconnect, report};
 
 /// The keys that all brokers have.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -272,57 +274,40 @@ impl Bind {
     pub fn check(
         addresses: &[String],
         allow_unix: bool,
-        section: &super::Section,
-        out: &mut super::Diagnostics,
+        section: &Section,
+        out: &mut Diagnostics,
     ) -> Option<Self> {
-        let mut fail = |code, message: String, help: &str| {
-            out.error(code, section.value("bind"), message, help);
-            None
-        };
+        let location = section.value("bind");
         let [text] = addresses else {
-            let help = "write one address, and add a `[[listener]]` for each other one";
-            return fail(
-                "E005",
-                "`bind` must be exactly one address".to_owned(),
-                help,
-            );
+            report!(out, error "E005" at location, "`bind` must be exactly one address";
+                help: "write one address, and add a `[[listener]]` for each other one");
+            return None;
         };
         match text.parse() {
-            Ok(Self::Unix(_)) if !allow_unix => fail(
-                "E020",
-                "Unix sockets are not supported here".to_owned(),
-                "use `127.0.0.1:PORT`, which only this machine can reach",
-            ),
+            Ok(Self::Unix(_)) if !allow_unix => {
+                report!(out, error "E020" at location, "Unix sockets are not supported here";
+                    help: "use `127.0.0.1:PORT`, which only this machine can reach");
+            }
             Ok(Self::Unix(path)) => {
                 let resolved = section.resolve_path(&path);
                 let max = weida_core::MAX_SOCKET_PATH_BYTES;
-                if path.as_os_str().is_empty() || resolved.as_os_str().len() > max {
-                    let message = format!("the path in {text:?} must have 1 to {max} bytes");
-                    return fail(
-                        "E020",
-                        message,
-                        "use a short path: `unix:/run/weida/clients.sock`",
-                    );
+                if !path.as_os_str().is_empty() && resolved.as_os_str().len() <= max {
+                    return Some(Self::Unix(resolved));
                 }
-                Some(Self::Unix(resolved))
+                report!(out, error "E020" at location,
+                    "the path in {text:?} must have 1 to {max} bytes";
+                    help: "use a short path: `unix:/run/weida/clients.sock`");
             }
-            Ok(address) => Some(address),
+            Ok(address) => return Some(address),
             Err(_) => {
-                let port = text
-                    .rsplit(':')
-                    .next()
-                    .filter(|port| port.parse::<u16>().is_ok());
-                let port = port.unwrap_or("PORT");
-                let help = format!(
-                    "write `bind = \"127.0.0.1:{port}\"` for this machine only, or `\"0.0.0.0:{port}\"` for all interfaces"
-                );
-                fail(
-                    "E020",
-                    format!("{text:?} is not an IP address with a port"),
-                    &help,
-                )
+                let is_port = |port: &&str| port.parse::<u16>().is_ok();
+                let port = text.rsplit(':').next().filter(is_port).unwrap_or("PORT");
+                report!(out, error "E020" at location, "{text:?} is not an IP address with a port";
+                    help: "write `bind = \"127.0.0.1:{port}\"` for this machine only, or \
+                           `\"0.0.0.0:{port}\"` for all interfaces");
             }
         }
+        None
     }
 }
 

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use smart_default::SmartDefault;
 
 use super::testing::section;
+use super::units::parse_duration;
 use super::*;
 
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
@@ -87,6 +88,27 @@ fn only_secrets_have_env_and_file_forms() {
         parse::<Optional>("password_file = '/none'").1,
         [("E013", 1)]
     );
+}
+
+#[test]
+fn secret_in_place_of_a_variable_name_is_not_shown() {
+    let report = |toml: &str| {
+        let mut out = Diagnostics::default();
+        section(toml).parse::<Optional>(&mut out);
+        assert_eq!(out.entries()[0].code, "E013");
+        out.to_text(false) + &out.to_json()
+    };
+    for pasted in ["hunter2", "4HUNTER", "HUNTER-2", "$HUNTER"] {
+        let text = report(&format!("password_env = '{pasted}'"));
+        assert!(text.contains("takes the NAME of an environment variable"));
+        assert!(!text.to_lowercase().contains("hunter"), "{text}");
+        // Other diagnostics may quote the same line.
+        let line = mask::mask_line(&format!("a = {{ token_env = '{pasted}', b = 1 }}"));
+        assert!(!line.contains(pasted), "{line}");
+    }
+    let text = report("password_env = '_WEIDA_UNSET_1'");
+    assert!(text.contains("the environment variable _WEIDA_UNSET_1 is not set"));
+    assert!(text.contains("password_env = '_WEIDA_UNSET_1'"));
 }
 
 #[test]

@@ -128,16 +128,21 @@ impl Node {
         }
     }
 
+    /// Returns the tables among the [items](Self::items).
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.items().iter().filter_map(Self::table)
+    }
+
     /// Returns the `name` of a table in an array, or else its index.
     pub(super) fn label(&self, index: usize) -> String {
-        let name = self
-            .table()
-            .and_then(|table| table.get("name")?.node.text());
+        let entry = self.table().and_then(|table| table.get("name"));
+        let name = entry.and_then(|entry| entry.node.text());
         name.map_or_else(|| index.to_string(), str::to_owned)
     }
 
     fn from_toml(value: &Spanned<DeValue<'_>>, file: &Arc<SourceFile>) -> Self {
         let origin = Origin::Span(Arc::clone(file), value.span());
+        let convert = |item| Self::from_toml(item, file);
         let too_large = Value::Unsupported("a number that does not fit in 64 bits");
         let value = match value.get_ref() {
             DeValue::String(text) => Value::Text(text.to_string()),
@@ -146,15 +151,17 @@ impl Node {
             DeValue::Float(number) => number.as_str().parse().map_or(too_large, Value::Float),
             DeValue::Boolean(flag) => Value::Bool(*flag),
             DeValue::Datetime(_) => Value::Unsupported("a date"),
-            DeValue::Array(items) => Value::Array(
-                items
-                    .iter()
-                    .map(|item| Self::from_toml(item, file))
-                    .collect(),
-            ),
+            DeValue::Array(items) => Value::Array(items.iter().map(convert).collect()),
             DeValue::Table(table) => Value::Table(Arc::new(Table::from_toml(table, file))),
         };
         Self { value, origin }
+    }
+}
+
+/// Omits the content, which may be a secret.
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.type_name())
     }
 }
 
@@ -184,6 +191,11 @@ impl Value {
 
     /// Converts the value to JSON. With `masked`, secrets and URL passwords are hidden.
     pub(super) fn to_json(&self, masked: bool) -> serde_json::Value {
+        let item = |node: &Node| node.value.to_json(masked);
+        let member = |entry: &Entry| match masked && is_secret(&entry.key) {
+            true => (entry.key.clone(), serde_json::Value::from("***")),
+            false => (entry.key.clone(), item(&entry.node)),
+        };
         match self {
             Self::Text(text) if masked => mask_urls(text).into(),
             Self::Text(text) => text.as_str().into(),
@@ -191,35 +203,20 @@ impl Value {
             Self::Float(number) => (*number).into(),
             Self::Bool(flag) => (*flag).into(),
             Self::Unsupported(_) => serde_json::Value::Null,
-            Self::Array(items) => items
-                .iter()
-                .map(|item| item.value.to_json(masked))
-                .collect(),
-            Self::Table(table) => {
-                let json = |entry: &Entry| match masked && is_secret(&entry.key) {
-                    true => "***".into(),
-                    false => entry.node.value.to_json(masked),
-                };
-                table
-                    .entries
-                    .iter()
-                    .map(|entry| (entry.key.clone(), json(entry)))
-                    .collect()
-            }
+            Self::Array(items) => items.iter().map(item).collect(),
+            Self::Table(table) => table.entries.iter().map(member).collect(),
         }
     }
 }
 
 impl Entry {
     pub(super) fn new(key: &str, value: Value, origin: &Origin) -> Self {
+        let origin = origin.clone();
         Self {
             key: key.to_owned(),
             written: None,
             origin: origin.clone(),
-            node: Node {
-                value,
-                origin: origin.clone(),
-            },
+            node: Node { value, origin },
         }
     }
 }
@@ -243,6 +240,17 @@ impl Table {
 
     pub(super) fn get_mut(&mut self, key: &str) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.key == key)
+    }
+
+    /// Returns the entry for `key`, which is an empty table if it was absent.
+    pub(super) fn get_or_insert(&mut self, key: &str, origin: &Origin) -> &mut Entry {
+        let index = self.entries.iter().position(|entry| entry.key == key);
+        let index = index.unwrap_or(self.entries.len());
+        if index == self.entries.len() {
+            let empty = Value::Table(Arc::default());
+            self.entries.push(Entry::new(key, empty, origin));
+        }
+        &mut self.entries[index]
     }
 
     /// Returns the entries for `key`, `key_file` and `key_env`.
@@ -279,10 +287,7 @@ impl Table {
             return Some(self);
         }
         let (key, rest) = path.split_once('.').unwrap_or((path, ""));
-        if self.get(key).is_none() {
-            self.entries
-                .push(Entry::new(key, Value::Table(Arc::default()), origin));
-        }
+        self.get_or_insert(key, origin);
         self.table_mut(key)?.make_table(rest, origin)
     }
 
@@ -307,4 +312,9 @@ pub(super) fn join(path: &str, key: &str) -> String {
         true => format!("{path}{key}"),
         false => format!("{path}.{key}"),
     }
+}
+
+/// Splits a dotted path into the path of the table, which may be empty, and the key.
+pub(super) fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('.').unwrap_or(("", path))
 }

@@ -34,11 +34,7 @@ pub enum UnitError {
 }
 
 /// Parses a duration such as `250ms`, `8s`, `7d` or `1h 30m`.
-///
-/// # Errors
-///
-/// Fails if the unit is missing or unknown, or if the value overflows.
-pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     if text.parse::<f64>().is_ok() {
         return Err(UnitError::Missing);
     }
@@ -72,16 +68,8 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
         "TiB" => 1024 * GIB,
         _ => return Err(UnitError::Malformed("size")),
     };
-    let number = digits.parse::<u64>().ok();
-    number
-        .and_then(|number| number.checked_mul(factor))
-        .ok_or(UnitError::TooLarge)
-}
-
-/// Formats a duration so that [`parse_duration`] reads it back.
-#[must_use]
-pub fn format_duration(duration: Duration) -> String {
-    humantime::format_duration(duration).to_string()
+    let number: u64 = digits.parse().or(Err(UnitError::TooLarge))?;
+    number.checked_mul(factor).ok_or(UnitError::TooLarge)
 }
 
 /// Formats a size with the largest binary unit that divides it.

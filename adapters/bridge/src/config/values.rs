@@ -1,28 +1,21 @@
 //! Value types for configuration tables. Their bounds are enforced and appear in the schema.
+//!
+//! The deserializer in `de.rs` recognizes the types whose serde name starts with `$`.
 
 use std::borrow::Cow;
 use std::fmt;
-use std::marker::PhantomData;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-use serde::de::value::SeqAccessDeserializer;
-use serde::de::{self, IntoDeserializer as _, SeqAccess, Visitor};
+use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use super::invalid;
-use super::units::{
-    GIB, UnitError, YEAR, format_duration, format_size, parse_duration, parse_size,
-};
-
-// Newtype names by which the deserializer recognizes the types that need its context.
-pub(super) const SECRET: &str = "$Secret";
-pub(super) const FILE_PATH: &str = "$FilePath";
-pub(super) const ONE_OR_MANY: &str = "$OneOrMany";
+use super::units::{GIB, MIB, UnitError, YEAR, format_size, parse_duration, parse_size};
 
 /// Implements `JsonSchema` with a schema that is always inlined.
 macro_rules! schema {
@@ -43,13 +36,26 @@ macro_rules! schema {
     };
 }
 
-fn out_of_range<E: de::Error>(value: &str, min: &str, max: &str, too_small: bool) -> E {
-    let closest = if too_small { min } else { max };
-    invalid(
-        "E007",
-        format!("`$KEY` is {value}, but must be between {min} and {max}"),
-        format!("use a value in that range, such as `$KEY = {closest}`"),
-    )
+fn out_of_range<E: de::Error>(
+    value: impl fmt::Display,
+    [min, max]: [String; 2],
+    is_low: bool,
+) -> E {
+    let closest = if is_low { &min } else { &max };
+    let message = format!("`$KEY` is {value}, but must be between {min} and {max}");
+    let help = format!("use a value in that range, such as `$KEY = {closest}`");
+    invalid("E007", message, help)
+}
+
+/// Defines methods that return the wrapped number as another integer type.
+macro_rules! getters {
+    ($($name:ident -> $type:ty),*) => {$(
+        /// Returns the number, saturating at the maximum of the return type.
+        #[must_use]
+        pub const fn $name(self) -> $type {
+            if self.0 < <$type>::MAX as u64 { self.0 as $type } else { <$type>::MAX }
+        }
+    )*};
 }
 
 /// A whole number from `MIN` to `MAX`.
@@ -63,35 +69,7 @@ impl<const MIN: u64, const MAX: u64> Count<MIN, MAX> {
         Self(count)
     }
 
-    /// Returns the number.
-    #[must_use]
-    pub fn get(self) -> usize {
-        self.0.try_into().unwrap_or(usize::MAX)
-    }
-
-    /// Returns the number, saturating at `u8::MAX`.
-    #[must_use]
-    pub fn as_u8(self) -> u8 {
-        self.0.try_into().unwrap_or(u8::MAX)
-    }
-
-    /// Returns the number, saturating at `u16::MAX`.
-    #[must_use]
-    pub fn as_u16(self) -> u16 {
-        self.0.try_into().unwrap_or(u16::MAX)
-    }
-
-    /// Returns the number, saturating at `u32::MAX`.
-    #[must_use]
-    pub fn as_u32(self) -> u32 {
-        self.0.try_into().unwrap_or(u32::MAX)
-    }
-
-    /// Returns the number.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
+    getters!(get -> usize, as_u8 -> u8, as_u16 -> u16, as_u32 -> u32, as_u64 -> u64);
 }
 
 impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Count<MIN, MAX> {
@@ -100,9 +78,9 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Count<MIN, MAX> {
         match u64::try_from(number) {
             Ok(count) if (MIN..=MAX).contains(&count) => Ok(Self(count)),
             count => {
-                let too_small = !count.is_ok_and(|count| count > MAX);
-                let (min, max) = (MIN.to_string(), MAX.to_string());
-                Err(out_of_range(&number.to_string(), &min, &max, too_small))
+                let is_low = !count.is_ok_and(|count| count > MAX);
+                let bounds = [MIN, MAX].map(|bound| bound.to_string());
+                Err(out_of_range(number, bounds, is_low))
             }
         }
     }
@@ -112,40 +90,40 @@ schema!([const MIN: u64, const MAX: u64] Count<MIN, MAX>, |_| {
     "type": "integer", "minimum": MIN, "maximum": MAX
 });
 
-/// Reads a string with a unit as bytes or milliseconds.
-struct Quantity {
-    min: u64,
-    max: u64,
+/// The notation of sizes or durations, whose amounts are bytes or milliseconds.
+struct Notation {
     parse: fn(&str) -> Result<u64, UnitError>,
     format: fn(u64) -> String,
-    /// What a bare number most likely counts, in bytes or milliseconds, best guess first.
+    /// The amounts that a bare number most likely counts, best guess first.
     guesses: &'static [u64],
     units: &'static str,
 }
 
-impl Quantity {
-    fn quoted(&self, amount: u64) -> String {
-        format!("\"{}\"", (self.format)(amount))
-    }
+const SIZE: Notation = Notation {
+    parse: parse_size,
+    format: format_size,
+    guesses: &[1, MIB, GIB],
+    units: "B, KiB, MiB and GiB",
+};
 
-    fn bad_unit<E: de::Error>(&self, text: &str, error: UnitError) -> E {
-        let digits = text.split(|letter: char| !letter.is_ascii_digit()).next();
-        let number: u64 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(1);
-        let mut guesses = self.guesses.iter().map(|unit| number.saturating_mul(*unit));
-        let guess = guesses.find(|amount| (self.min..=self.max).contains(amount));
-        let guess = self.quoted(guess.unwrap_or_else(|| number.clamp(self.min, self.max)));
-        invalid(
-            "E006",
-            format!("`$KEY` is {text:?}: {error}"),
-            format!(
-                "write a unit, as in `$KEY = {guess}`; the units are {}",
-                self.units
-            ),
-        )
-    }
-}
+const DURATION: Notation = Notation {
+    parse: |text| {
+        // Rounded up, because zero often disables a timer.
+        let millis = parse_duration(text)?.as_nanos().div_ceil(1_000_000);
+        millis.try_into().map_err(|_| UnitError::TooLarge)
+    },
+    format: |millis| match millis {
+        YEAR => "365days".to_owned(),
+        _ => humantime::format_duration(Duration::from_millis(millis)).to_string(),
+    },
+    guesses: &[1000, 1],
+    units: "ms, s, m, h and d",
+};
 
-impl Visitor<'_> for Quantity {
+/// Reads a string with a unit as an amount from `MIN` to `MAX`.
+struct Amount<const MIN: u64, const MAX: u64>(Notation);
+
+impl<const MIN: u64, const MAX: u64> Visitor<'_> for Amount<MIN, MAX> {
     type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -161,88 +139,80 @@ impl Visitor<'_> for Quantity {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<u64, E> {
-        let amount = (self.parse)(text).map_err(|error| self.bad_unit(text, error))?;
-        if (self.min..=self.max).contains(&amount) {
-            return Ok(amount);
+        let Notation { guesses, units, .. } = self.0;
+        let quoted = |amount: u64| format!("\"{}\"", (self.0.format)(amount));
+        match (self.0.parse)(text) {
+            Ok(amount) if (MIN..=MAX).contains(&amount) => Ok(amount),
+            Ok(amount) => {
+                let bounds = [MIN, MAX].map(quoted);
+                Err(out_of_range(format!("{text:?}"), bounds, amount < MIN))
+            }
+            Err(error) => {
+                let digits = text.split(|letter: char| !letter.is_ascii_digit()).next();
+                let number: u64 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(1);
+                let mut amounts = guesses.iter().map(|unit| number.saturating_mul(*unit));
+                let guess = amounts.find(|amount| (MIN..=MAX).contains(amount));
+                let guess = quoted(guess.unwrap_or_else(|| number.clamp(MIN, MAX)));
+                let help = format!("write a unit, as in `$KEY = {guess}`; the units are {units}");
+                Err(invalid(
+                    "E006",
+                    format!("`$KEY` is {text:?}: {error}"),
+                    help,
+                ))
+            }
         }
-        let (min, max) = (self.quoted(self.min), self.quoted(self.max));
-        Err(out_of_range(
-            &format!("{text:?}"),
-            &min,
-            &max,
-            amount < self.min,
-        ))
     }
+}
+
+/// Implements the constructor, serde and the schema of a type that is written with a unit.
+macro_rules! quantity {
+    ($name:ident, $notation:ident, $kind:literal, example: $example:expr) => {
+        impl<const MIN: u64, const MAX: u64> $name<MIN, MAX> {
+            /// Wraps an amount in the unit of the bounds, without checking them.
+            #[must_use]
+            pub const fn new(amount: u64) -> Self {
+                Self(amount)
+            }
+        }
+
+        impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for $name<MIN, MAX> {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                deserializer.deserialize_any(Amount::<MIN, MAX>($notation)).map(Self)
+            }
+        }
+
+        impl<const MIN: u64, const MAX: u64> Serialize for $name<MIN, MAX> {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&($notation.format)(self.0))
+            }
+        }
+
+        schema!([const MIN: u64, const MAX: u64] $name<MIN, MAX>, |_| {
+            "type": "string",
+            "x-type": $kind,
+            "x-range": [Self(MIN), Self(MAX)],
+            "examples": [Self(u64::clamp($example, MIN, MAX))]
+        });
+    };
 }
 
 /// A number of bytes from `MIN` to `MAX`, written with a unit: `"64KiB"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Size<const MIN: u64, const MAX: u64>(u64);
 
+quantity!(Size, SIZE, "size", example: MIB);
+
 impl<const MIN: u64, const MAX: u64> Size<MIN, MAX> {
-    /// Wraps a number of bytes without checking the bounds.
-    #[must_use]
-    pub const fn new(bytes: u64) -> Self {
-        Self(bytes)
-    }
-
-    /// Returns the number of bytes.
-    #[must_use]
-    pub fn get(self) -> usize {
-        self.0.try_into().unwrap_or(usize::MAX)
-    }
-
-    /// Returns the number of bytes, saturating at `u32::MAX`.
-    #[must_use]
-    pub fn as_u32(self) -> u32 {
-        self.0.try_into().unwrap_or(u32::MAX)
-    }
-
-    /// Returns the number of bytes.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
+    getters!(get -> usize, as_u32 -> u32, as_u64 -> u64);
 }
-
-impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Size<MIN, MAX> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let quantity = Quantity {
-            min: MIN,
-            max: MAX,
-            parse: parse_size,
-            format: format_size,
-            guesses: &[1, 1 << 20, GIB],
-            units: "B, KiB, MiB and GiB",
-        };
-        deserializer.deserialize_any(quantity).map(Self)
-    }
-}
-
-impl<const MIN: u64, const MAX: u64> Serialize for Size<MIN, MAX> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&format_size(self.0))
-    }
-}
-
-schema!([const MIN: u64, const MAX: u64] Size<MIN, MAX>, |_| {
-    "type": "string",
-    "x-type": "size",
-    "x-range": [format_size(MIN), format_size(MAX)],
-    "examples": [format_size((1 << 20).clamp(MIN, MAX))]
-});
 
 /// A duration from `MIN` to `MAX` milliseconds, written with a unit: `"8s"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time<const MIN: u64, const MAX: u64>(u64);
 
-impl<const MIN: u64, const MAX: u64> Time<MIN, MAX> {
-    /// Wraps a number of milliseconds without checking the bounds.
-    #[must_use]
-    pub const fn new(millis: u64) -> Self {
-        Self(millis)
-    }
+quantity!(Time, DURATION, "duration", example: 10_000);
 
+impl<const MIN: u64, const MAX: u64> Time<MIN, MAX> {
     /// Returns the duration.
     #[must_use]
     pub const fn get(self) -> Duration {
@@ -250,55 +220,11 @@ impl<const MIN: u64, const MAX: u64> Time<MIN, MAX> {
     }
 }
 
-fn format_millis(millis: u64) -> String {
-    match millis {
-        YEAR => "365days".to_owned(),
-        _ => format_duration(Duration::from_millis(millis)),
-    }
-}
-
-impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Time<MIN, MAX> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let quantity = Quantity {
-            min: MIN,
-            max: MAX,
-            parse: |text| {
-                // Rounded up, because zero often disables a timer.
-                let millis = parse_duration(text)?.as_nanos().div_ceil(1_000_000);
-                millis.try_into().map_err(|_| UnitError::TooLarge)
-            },
-            format: format_millis,
-            guesses: &[1000, 1],
-            units: "ms, s, m, h and d",
-        };
-        deserializer.deserialize_any(quantity).map(Self)
-    }
-}
-
-impl<const MIN: u64, const MAX: u64> Serialize for Time<MIN, MAX> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&format_millis(self.0))
-    }
-}
-
-schema!([const MIN: u64, const MAX: u64] Time<MIN, MAX>, |_| {
-    "type": "string",
-    "x-type": "duration",
-    "x-range": [format_millis(MIN), format_millis(MAX)],
-    "examples": [format_millis(10_000.clamp(MIN, MAX))]
-});
-
 /// A number from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd, Serialize)]
 pub struct Ratio(f64);
 
 impl Ratio {
-    /// Wraps a number without checking the bounds.
-    #[must_use]
-    pub const fn new(ratio: f64) -> Self {
-        Self(ratio)
-    }
-
     /// Returns the number.
     #[must_use]
     pub const fn get(self) -> f64 {
@@ -308,33 +234,15 @@ impl Ratio {
 
 impl<'de> Deserialize<'de> for Ratio {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bounds = || ["0.0", "1.0"].map(str::to_owned);
         match f64::deserialize(deserializer)? {
             ratio @ 0.0..=1.0 => Ok(Self(ratio)),
-            ratio => Err(out_of_range(&ratio.to_string(), "0.0", "1.0", ratio < 0.0)),
+            ratio => Err(out_of_range(ratio, bounds(), ratio < 0.0)),
         }
     }
 }
 
 schema!([] Ratio, |_| { "type": "number", "minimum": 0, "maximum": 1 });
-
-/// Reads the string of a [`Secret`] or [`FilePath`], which the deserializer has resolved.
-struct Resolved;
-
-impl<'de> Visitor<'de> for Resolved {
-    type Value = String;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<String, E> {
-        Ok(text.to_owned())
-    }
-
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<String, D::Error> {
-        String::deserialize(inner)
-    }
-}
 
 /// A password, token or key. It is never printed, and is wiped when dropped.
 ///
@@ -365,16 +273,19 @@ impl fmt::Debug for Secret {
 
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer
-            .deserialize_newtype_struct(SECRET, Resolved)
-            .map(Self::new)
+        #[derive(Deserialize)]
+        #[serde(rename = "$Secret")]
+        struct Resolved(String);
+
+        Resolved::deserialize(deserializer).map(|text| Self::new(text.0))
     }
 }
 
 schema!([] Secret, |_| { "type": "string", "x-type": "secret" });
 
 /// A path. A relative one is resolved against the folder of the configuration file.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename = "$FilePath")]
 pub struct FilePath(PathBuf);
 
 impl Deref for FilePath {
@@ -397,17 +308,11 @@ impl From<PathBuf> for FilePath {
     }
 }
 
-impl<'de> Deserialize<'de> for FilePath {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let path = deserializer.deserialize_newtype_struct(FILE_PATH, Resolved)?;
-        Ok(Self(path.into()))
-    }
-}
-
 schema!([] FilePath, |_| { "type": "string", "x-type": "path" });
 
 /// An array whose brackets may be left out around a single item.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "$OneOrMany")]
 pub struct OneOrMany<T>(Vec<T>);
 
 impl<T> Default for OneOrMany<T> {
@@ -439,39 +344,6 @@ impl<'a, T> IntoIterator for &'a OneOrMany<T> {
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for OneOrMany<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Items<T>(PhantomData<T>);
-
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
-            type Value = Vec<T>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a value or an array")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<T>, E> {
-                T::deserialize(text.into_deserializer()).map(|item| vec![item])
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Vec<T>, A::Error> {
-                Vec::deserialize(SeqAccessDeserializer::new(items))
-            }
-
-            fn visit_newtype_struct<D: Deserializer<'de>>(
-                self,
-                inner: D,
-            ) -> Result<Vec<T>, D::Error> {
-                inner.deserialize_any(self)
-            }
-        }
-
-        deserializer
-            .deserialize_newtype_struct(ONE_OR_MANY, Items(PhantomData))
-            .map(Self)
-    }
-}
-
 schema!([T: JsonSchema] OneOrMany<T>, |generator| {
     "anyOf": [generator.subschema_for::<T>(), generator.subschema_for::<Vec<T>>()]
 });
@@ -488,18 +360,10 @@ impl<T> Deref for Parsed<T> {
     }
 }
 
-impl<T> From<T> for Parsed<T> {
-    fn from(value: T) -> Self {
-        Self(value)
-    }
-}
-
 impl<'de, T: FromStr<Err: fmt::Display>> Deserialize<'de> for Parsed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?
-            .parse()
-            .map(Self)
-            .map_err(de::Error::custom)
+        let text = String::deserialize(deserializer)?;
+        text.parse().map(Self).map_err(de::Error::custom)
     }
 }
 

@@ -9,8 +9,8 @@ use weida_bridge::adapter::{
     GraphNode, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan, SinkCaps,
     SourceCaps, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics};
-use weida_bridge::{Adapter, Component, ComponentContext};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
+use weida_bridge::{Adapter, Component, ComponentContext, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::acl::intersects;
@@ -43,48 +43,38 @@ impl Adapter for MqttBroker {
     ) -> InstanceCaps {
         let (common, mqtt, section) = (&instance.common, &instance.options.mqtt, &instance.section);
         check::broker(&URLS, common, common.password.is_some(), section, out);
-        let mut check_text = |key, text: &Option<String>, is_valid: fn(&str) -> bool, help| {
-            if text.as_deref().is_some_and(|text| !is_valid(text)) {
-                let message = format!("the value of `{key}` is not valid in an MQTT packet");
-                out.error("E035", section.value(key), message, help);
-            }
+        let mut reject = |key: &str, help: &str| {
+            report!(out, error "E035" at section.value(key),
+                "the value of `{key}` is not valid in an MQTT packet"; help: "{help}");
         };
-        check_text(
-            "username",
-            &common.username,
-            |text| UserName::parse(text).is_ok(),
-            "use at most 65535 bytes, without NUL",
-        );
-        check_text(
-            "mqtt.client_id",
-            &mqtt.client_id,
-            // The number of a connection must still fit behind it.
-            |text| (1..=65_530).contains(&text.len()) && ClientId::parse(text).is_ok(),
-            "use 1 to 65530 bytes, without NUL",
-        );
-        check_text(
-            "mqtt.availability",
-            &mqtt.availability,
-            |text| TopicName::parse(text).is_ok(),
-            "use a topic without `+` and `#`, such as \"gateway/status\"",
-        );
-        let mut warn_unused = |key: &str, cause: &str| {
-            if section.has(key) {
-                let message = format!("`{key}` has no effect with `{cause}`");
-                out.warning("W015", section.key(key), message, format!("remove `{key}`"));
-            }
+        if let Some(Err(_)) = common.username.as_deref().map(UserName::parse) {
+            reject("username", "use at most 65535 bytes, without NUL");
+        }
+        // The number of a connection must still fit behind the client ID.
+        if let Some(id) = &mqtt.client_id
+            && (!(1..=65_530).contains(&id.len()) || ClientId::parse(id).is_err())
+        {
+            reject("mqtt.client_id", "use 1 to 65530 bytes, without NUL");
+        }
+        if let Some(Err(_)) = mqtt.availability.as_deref().map(TopicName::parse) {
+            let help = "use a topic without `+` and `#`, such as \"gateway/status\"";
+            reject("mqtt.availability", help);
+        }
+        let is_v311 = mqtt.version == VersionChoice::V311;
+        let cause = match is_v311 {
+            true => "version = \"3.1.1\"",
+            false => "clean_start = true",
         };
-        if mqtt.version == VersionChoice::V311 {
-            for key in [
-                "mqtt.session_expiry",
-                "mqtt.retain_as_published",
-                "mqtt.no_local",
-                "mqtt.follow_redirect",
-            ] {
-                warn_unused(key, "version = \"3.1.1\"");
+        for (key, is_unused) in [
+            ("mqtt.session_expiry", is_v311 || mqtt.clean_start),
+            ("mqtt.retain_as_published", is_v311),
+            ("mqtt.no_local", is_v311),
+            ("mqtt.follow_redirect", is_v311),
+        ] {
+            if is_unused && section.has(key) {
+                report!(out, warning "W015" at section.key(key),
+                    "`{key}` has no effect with `{cause}`"; help: "remove `{key}`");
             }
-        } else if mqtt.clean_start {
-            warn_unused("mqtt.session_expiry", "clean_start = true");
         }
         InstanceCaps::default()
     }
@@ -106,7 +96,7 @@ impl Adapter for MqttBroker {
         let share_help = "remove `$share/GROUP/` from the filter, and add `shared = \"GROUP\"`";
         let filters = filter::check_all(&source.topic, cx.section, share_help, out);
         if let Some(group) = &source.shared {
-            check_shared(group, &filters, cx, out);
+            check_shared(group, &filters, cx.section, out);
         }
         let mut caps = SourceCaps {
             // A paused route would make the broker discard messages for all routes.
@@ -128,11 +118,9 @@ impl Adapter for MqttBroker {
         out: &mut Diagnostics,
     ) -> SinkCaps {
         check_requests(cx, out);
-        let mut caps = SinkCaps {
-            node: GraphNode::Broker(cx.instance().name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
-            ..super::sink_caps(sink)
-        };
+        let mut caps = super::sink_caps(sink);
+        caps.node = GraphNode::Broker(cx.instance().name.to_string());
+        caps.until_connected = Some(NOT_CONNECTED);
         if caps.reliable.is_yes() {
             caps.max_ack.1 = "an MQTT broker only acknowledges the packet";
         }
@@ -204,10 +192,8 @@ impl Component<MqttBroker> for MqttClient {
         if plan.is_unchanged() {
             return Ok(None);
         }
-        let kept = plan
-            .current
-            .routes()
-            .filter(|route| !plan.renewed.contains(route));
+        let routes = plan.current.routes();
+        let kept = routes.filter(|route| !plan.renewed.contains(route));
         let apply = self.prepare(&config(plan.next), &cx, kept.cloned().collect())?;
         Ok(Some(Box::new(apply)))
     }
@@ -223,46 +209,33 @@ impl Component<MqttBroker> for MqttClient {
 fn check_requests(cx: &EndContext<'_, MqttBroker>, out: &mut Diagnostics) {
     let broker = cx.instance();
     if cx.scope.is_request && broker.options.mqtt.version == VersionChoice::V311 {
-        let message = format!(
-            "requests need MQTT 5, but broker `{}` uses 3.1.1",
-            broker.name
-        );
-        let help = "set `mqtt.version = \"5\"` for that broker, or use a one-way route";
-        out.error("E031", cx.section.key("broker"), message, help);
+        report!(out, error "E031" at cx.section.key("broker"),
+            "requests need MQTT 5, but broker `{}` uses 3.1.1", broker.name;
+            help: "set `mqtt.version = \"5\"` for that broker, or use a one-way route");
     }
 }
 
-fn check_shared(
-    group: &str,
-    filters: &[String],
-    cx: &EndContext<'_, MqttBroker>,
-    out: &mut Diagnostics,
-) {
+fn check_shared(group: &str, filters: &[String], section: &Section, out: &mut Diagnostics) {
     if group.contains('/') || TopicFilter::parse(&format!("$share/{group}/#")).is_err() {
-        let message = format!("{group:?} is not a valid name for a shared subscription");
-        let help = "use 1 to 64 bytes without `/`, `+` and `#`";
-        out.error("E035", cx.section.value("shared"), message, help);
+        report!(out, error "E035" at section.value("shared"),
+            "{group:?} is not a valid name for a shared subscription";
+            help: "use 1 to 64 bytes without `/`, `+` and `#`");
     }
     // The broker chooses a member for each filter separately, so no member can detect a duplicate.
     for (index, second) in filters.iter().enumerate() {
         let mut earlier = filters[..index].iter();
         if let Some(first) = earlier.find(|first| intersects(first.as_bytes(), second.as_bytes())) {
-            let message = format!(
+            report!(out, error "E035" at section.item("topic", index),
                 "{first:?} and {second:?} overlap, so the shared subscription would deliver some \
-                 messages twice"
-            );
-            let help = "change the filters so that no topic matches both, or remove `shared`";
-            out.error("E035", cx.section.item("topic", index), message, help);
+                 messages twice";
+                help: "change the filters so that no topic matches both, or remove `shared`");
         }
     }
 }
 
 fn urls(config: &BrokerConfig) -> Vec<BrokerUrl> {
-    config
-        .url
-        .iter()
-        .filter_map(|text| URLS.parse(text).ok())
-        .collect()
+    let texts = config.url.iter();
+    texts.filter_map(|text| URLS.parse(text).ok()).collect()
 }
 
 fn broker(instance: &Instance<MqttBroker>) -> Broker {

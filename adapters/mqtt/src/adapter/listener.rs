@@ -108,10 +108,9 @@ impl Adapter for MqttListener {
         let share_help = "remove `$share/GROUP/`; a route receives every matching message";
         let filters = filter::check_all(&source.topic, cx.section, share_help, out);
         validate::filters_fit(source, cx, out);
-        let mut methods = cx.instance().common.auth.iter();
+        let has_login = |method| !matches!(method, &AuthMethod::Anonymous | &AuthMethod::UnixPeer);
         SourceCaps {
-            has_logins: methods
-                .any(|method| !matches!(method, AuthMethod::Anonymous | AuthMethod::UnixPeer)),
+            has_logins: cx.instance().common.auth.iter().any(has_login),
             node: node(cx.instance()),
             ..super::source_caps(filters, source.qos.as_u8())
         }
@@ -182,14 +181,9 @@ impl Component<MqttListener> for MqttServer {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, MqttListener>) -> Reload {
         // A running sink has a copy of these settings of its listener.
         let settings = |spec: &ComponentSpec<MqttListener>, name: &str| {
-            let listener = spec
-                .instances
-                .iter()
-                .find(|listener| *listener.name == *name)?;
-            Some((
-                listener.common.max_message_bytes,
-                listener.options.mqtt.retain,
-            ))
+            let mut listeners = spec.instances.iter();
+            let found = listeners.find(|listener| *listener.name == *name)?;
+            Some((found.common.max_message_bytes, found.options.mqtt.retain))
         };
         for sink in &plan.next.sinks {
             if settings(plan.current, &sink.instance) != settings(plan.next, &sink.instance) {

@@ -5,15 +5,15 @@ use std::time::Duration;
 use weida_bridge::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance};
 use weida_bridge::auth::AclRule;
 use weida_bridge::config::{Diagnostics, Section, format_size};
+use weida_bridge::report;
 
 use super::MqttListener;
 use crate::config::{
-    AuthMethod, DurableSessions, ListenerSourceConfig, MAX_PAYLOAD_BYTES, QueueFull, SessionExpiry,
-    SessionRetention, SinkConfig, TopicFilter, TransientDedup, WebSocket, filter,
+    AuthMethod, DurableSessions, ListenerMqtt, ListenerSourceConfig, MAX_PAYLOAD_BYTES, QueueFull,
+    SessionExpiry, SessionRetention, SinkConfig, TopicFilter, TransientDedup, WebSocket, filter,
 };
 
 const DEFAULT_SESSION_EXPIRY: SessionExpiry = SessionExpiry::After(Duration::from_secs(3600));
-const USE_DISK: &str = "set `engine = \"redb\"` in `[store]`";
 
 /// Checks one listener, and derives its session settings.
 pub(super) fn listener(
@@ -22,40 +22,27 @@ pub(super) fn listener(
     out: &mut Diagnostics,
 ) {
     let (common, mqtt, section) = (&listener.common, &listener.options.mqtt, &listener.section);
-    if common
-        .max_message_bytes
-        .is_some_and(|size| size.get() > MAX_PAYLOAD_BYTES)
+    if let Some(size) = common.max_message_bytes
+        && size.get() > MAX_PAYLOAD_BYTES
     {
-        let message = "`max_message_bytes` is more than an MQTT packet can hold";
-        let help = "set `max_message_bytes = \"255MiB\"` or less";
-        out.error("E007", section.value("max_message_bytes"), message, help);
+        report!(out, error "E007" at section.value("max_message_bytes"),
+            "`max_message_bytes` is more than an MQTT packet can hold";
+            help: "set `max_message_bytes = \"255MiB\"` or less");
     }
     if common.auth.contains(&AuthMethod::Scram) && !cfg!(feature = "scram") {
-        let help = "use \"password\" instead, or build the gateway with `--features scram`";
-        out.error(
-            "E004",
-            section.value("auth"),
-            "this build does not support SCRAM",
-            help,
-        );
+        report!(out, error "E004" at section.value("auth"), "this build does not support SCRAM";
+            help: "use \"password\" instead, or build the gateway with `--features scram`");
     }
-    match (
-        mqtt.queue_full == QueueFull::Block,
-        mqtt.queue_block_for.is_empty(),
-    ) {
-        (true, true) => out.error(
-            "E009",
-            section.value("mqtt.queue_full"),
-            "with `queue_full = \"block\"`, any slow client could stop all publishers",
-            "list the clients that may block them, as in `queue_block_for = [\"user:historian\"]`",
-        ),
-        (false, false) => out.warning(
-            "W015",
-            section.key("mqtt.queue_block_for"),
-            "`queue_block_for` has no effect without `queue_full = \"block\"`",
-            "add `queue_full = \"block\"`, or remove `queue_block_for`",
-        ),
-        (true, false) | (false, true) => {}
+    let blocks = mqtt.queue_full == QueueFull::Block;
+    if blocks && mqtt.queue_block_for.is_empty() {
+        report!(out, error "E009" at section.value("mqtt.queue_full"),
+            "with `queue_full = \"block\"`, any slow client could stop all publishers";
+            help: "list the clients that may block them, as in \
+                   `queue_block_for = [\"user:historian\"]`");
+    } else if !blocks && !mqtt.queue_block_for.is_empty() {
+        report!(out, warning "W015" at section.key("mqtt.queue_block_for"),
+            "`queue_block_for` has no effect without `queue_full = \"block\"`";
+            help: "add `queue_full = \"block\"`, or remove `queue_block_for`");
     }
     if let Some(rules) = &mqtt.websocket {
         websocket(rules, &section.section("mqtt.websocket"), out);
@@ -78,9 +65,9 @@ fn websocket(rules: &WebSocket, section: &Section, out: &mut Diagnostics) {
     for (index, origin) in rules.origins.iter().enumerate() {
         let host = origin.split_once("://").map_or("", |(_, host)| host);
         if &**origin != "*" && (host.is_empty() || host.contains('/')) {
-            let message = format!("{origin:?} is not an origin, so no browser would match it");
-            let help = "write the scheme and host without a path, as in \"https://ui.example\"";
-            out.error("E020", section.item("origins", index), message, help);
+            report!(out, error "E020" at section.item("origins", index),
+                "{origin:?} is not an origin, so no browser would match it";
+                help: "write the scheme and host without a path, as in \"https://ui.example\"");
         }
     }
 }
@@ -94,37 +81,33 @@ fn sessions(
 ) {
     let (options, section) = (&mut listener.options, &listener.section);
     if options.mqtt.qos2_transient_dedup == TransientDedup::Durable && !settings.store_is_durable {
-        let message = "`qos2_transient_dedup = \"durable\"` needs a store on disk";
-        out.error(
-            "E055",
-            section.value("mqtt.qos2_transient_dedup"),
-            message,
-            USE_DISK,
-        );
+        report!(out, error "E055" at section.value("mqtt.qos2_transient_dedup"),
+            "`qos2_transient_dedup = \"durable\"` needs a store on disk";
+            help: "set `engine = \"redb\"` in `[store]`");
     }
-    let store_problem = match options.mqtt.durable_sessions {
-        DurableSessions::Store | DurableSessions::BestEffort if !settings.store_is_durable => {
-            Some((
-                "the store is in memory",
-                "add `mqtt.durable_sessions = \"process\"` to this listener, or set \
-                 `engine = \"redb\"` in `[store]`",
-            ))
-        }
-        DurableSessions::Store if !settings.store_syncs => Some((
+    // Each problem is a reason why sessions cannot outlast their connections, and its help.
+    let durability = options.mqtt.durable_sessions;
+    let store_problem = if options.mqtt.sessions == SessionRetention::Never {
+        Some(("`mqtt.sessions` is \"never\"", "remove one of the two keys"))
+    } else if durability != DurableSessions::Process && !settings.store_is_durable {
+        let help = "add `mqtt.durable_sessions = \"process\"` to this listener, or set \
+                    `engine = \"redb\"` in `[store]`";
+        Some(("the store is in memory", help))
+    } else if durability == DurableSessions::Store && !settings.store_syncs {
+        Some((
             "the store does not sync, so a power failure could lose them",
             "add `mqtt.durable_sessions = \"best-effort\"` to this listener, or set \
              `sync = \"group\"` in `[store]`",
-        )),
-        DurableSessions::Store | DurableSessions::BestEffort | DurableSessions::Process => None,
+        ))
+    } else {
+        None
     };
     let is_anonymous = listener.common.auth.contains(&AuthMethod::Anonymous);
     let anonymous_problem = (is_anonymous && !options.anonymous_sessions).then_some((
         "any anonymous client could take over a session by using its client ID",
         "add `anonymous_sessions = true` to this listener, or remove \"anonymous\" from `auth`",
     ));
-    let never_problem = (options.mqtt.sessions == SessionRetention::Never)
-        .then_some(("`mqtt.sessions` is \"never\"", "remove one of the two keys"));
-    let problem = never_problem.or(store_problem).or(anonymous_problem);
+    let problem = store_problem.or(anonymous_problem);
     for (key, expiry) in [
         ("session_expiry_max", options.session_expiry_max),
         ("mqtt.v3_session_expiry", options.mqtt.v3_session_expiry),
@@ -137,13 +120,13 @@ fn sessions(
         }
     }
     if options.anonymous_sessions && !is_anonymous {
-        let message = "`anonymous_sessions` has no effect without \"anonymous\" in `auth`";
-        let help = "remove `anonymous_sessions`";
-        out.warning("W015", section.key("anonymous_sessions"), message, help);
+        report!(out, warning "W015" at section.key("anonymous_sessions"),
+            "`anonymous_sessions` has no effect without \"anonymous\" in `auth`";
+            help: "remove `anonymous_sessions`");
     }
     let default = problem.map_or(DEFAULT_SESSION_EXPIRY, |_| SessionExpiry::ZERO);
     options.session_expiry_max.get_or_insert(default);
-    if never_problem.or(store_problem).is_some() {
+    if store_problem.is_some() {
         options.mqtt.durable_sessions = DurableSessions::Process;
     }
 }
@@ -165,12 +148,10 @@ pub(super) fn filters_fit(
             ("max_levels", shortest.levels(), mqtt.max_levels.get()),
         ] {
             if needed > limit {
-                let message = format!(
+                report!(out, warning "W015" at cx.section.item("topic", index),
                     "no topic can match {text:?}, because `mqtt.{key}` of listener `{name}` is \
-                     {limit}"
-                );
-                let help = format!("set `mqtt.{key}` of that listener to at least {needed}");
-                out.warning("W015", cx.section.item("topic", index), message, help);
+                     {limit}";
+                    help: "set `mqtt.{key}` of that listener to at least {needed}");
             }
         }
     }
@@ -184,15 +165,15 @@ pub(super) fn sink_fits(
 ) {
     let (name, mqtt) = (&cx.instance().name, &cx.instance().options.mqtt);
     if sink.retain && !mqtt.retain {
-        let message = format!("`retain` is set, but listener `{name}` has no retained messages");
-        let help = "remove `retain` here, or remove `mqtt.retain = false` from the listener";
-        out.error("E031", cx.section.value("retain"), message, help);
+        report!(out, error "E031" at cx.section.value("retain"),
+            "`retain` is set, but listener `{name}` has no retained messages";
+            help: "remove `retain` here, or remove `mqtt.retain = false` from the listener");
     }
     let (qos, max) = (sink.qos.get(), mqtt.max_qos.get());
     if qos > max {
-        let message = format!("the route has QoS {qos}, but listener `{name}` sends at most {max}");
-        let help = format!("set `qos = {max}` in `to`, or raise `mqtt.max_qos` of the listener");
-        out.warning("W015", cx.section.value("qos"), message, help);
+        report!(out, warning "W015" at cx.section.value("qos"),
+            "the route has QoS {qos}, but listener `{name}` sends at most {max}";
+            help: "set `qos = {max}` in `to`, or raise `mqtt.max_qos` of the listener");
     }
 }
 
@@ -204,40 +185,30 @@ pub(super) fn groups(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) 
                 && first.common.tenant == second.common.tenant
         });
         let Some(first) = first else { continue };
-        let (one, other) = (&first.options.mqtt, &second.options.mqtt);
-        let is_stored = |durability| durability != DurableSessions::Process;
-        let pair = format!(
-            "listeners `{}` and `{}` are both in group `{}`",
-            first.name, second.name, one.group
-        );
-        let separate = format!("add `mqtt.group = \"{}\"` to listener `{0}`", second.name);
+        let (one, other, group) = (&first.name, &second.name, &first.options.mqtt.group);
+        let pair = format!("listeners `{one}` and `{other}` are both in group `{group}`");
+        let separate = format!("add `mqtt.group = \"{other}\"` to listener `{other}`");
+        let (a, b) = (&first.options.mqtt, &second.options.mqtt);
+        let scope_differs = first.options.client_id_scope != second.options.client_id_scope;
+        let is_stored = |mqtt: &ListenerMqtt| mqtt.durable_sessions != DurableSessions::Process;
         for (key, differs) in [
-            (
-                "client_id_scope",
-                first.options.client_id_scope != second.options.client_id_scope,
-            ),
-            ("mqtt.routes_only", one.routes_only != other.routes_only),
-            (
-                "mqtt.share_strategy",
-                one.share_strategy != other.share_strategy,
-            ),
-            ("mqtt.reassign", one.reassign != other.reassign),
-            (
-                "mqtt.durable_sessions",
-                is_stored(one.durable_sessions) != is_stored(other.durable_sessions),
-            ),
+            ("client_id_scope", scope_differs),
+            ("mqtt.routes_only", a.routes_only != b.routes_only),
+            ("mqtt.share_strategy", a.share_strategy != b.share_strategy),
+            ("mqtt.reassign", a.reassign != b.reassign),
+            ("mqtt.durable_sessions", is_stored(a) != is_stored(b)),
         ] {
             if differs {
-                let message = format!("{pair}, but their `{key}` differs");
-                let help = format!("give both the same `{key}`, or {separate}");
-                out.error("E029", second.section.key(key), message, help);
+                report!(out, error "E029" at second.section.key(key),
+                    "{pair}, but their `{key}` differs";
+                    help: "give both the same `{key}`, or {separate}");
             }
         }
         let mut rules = spec.acl.iter();
-        if rules.any(|rule| rule.applies_to(&first.name) != rule.applies_to(&second.name)) {
-            let message = format!("{pair}, but different ACL rules apply to them");
-            let help = format!("remove `listener` from those `[[acl]]` tables, or {separate}");
-            out.error("E029", second.section.location(), message, help);
+        if rules.any(|rule| rule.applies_to(one) != rule.applies_to(other)) {
+            report!(out, error "E029" at second.section.location(),
+                "{pair}, but different ACL rules apply to them";
+                help: "remove `listener` from those `[[acl]]` tables, or {separate}");
         }
     }
 }
@@ -270,16 +241,10 @@ pub(super) fn message_sizes(spec: &ComponentSpec<MqttListener>, out: &mut Diagno
         let size = listener.common.max_message_bytes;
         if let Some(size) = size.map(|size| size.as_u64()).filter(|size| *size > held) {
             let (name, size, held) = (&listener.name, format_size(size), format_size(held));
-            let message = format!(
-                "listener `{name}` accepts messages of {size}, but `limits.max_held_bytes` is {held}"
-            );
-            let help = format!("set `max_held_bytes` in `[limits]` to more than \"{size}\"");
-            out.warning(
-                "W015",
-                listener.section.key("max_message_bytes"),
-                message,
-                help,
-            );
+            report!(out, warning "W015" at listener.section.key("max_message_bytes"),
+                "listener `{name}` accepts messages of {size}, but `limits.max_held_bytes` is \
+                 {held}";
+                help: "set `max_held_bytes` in `[limits]` to more than \"{size}\"");
         }
     }
 }

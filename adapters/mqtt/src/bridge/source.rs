@@ -465,9 +465,9 @@ impl Sources {
                 continue;
             };
             for &index in routes {
-                match filters(index).subscription_for(topic) {
-                    Some(chosen) if chosen == *id => self.matches.push(index),
-                    Some(_) => is_duplicate = true,
+                match filters(index).takes(*id, publish) {
+                    Some(true) => self.matches.push(index),
+                    Some(false) => is_duplicate = true,
                     None => {}
                 }
             }

@@ -35,10 +35,8 @@ pub struct ClientConfig {
 impl ClientConfig {
     /// Returns the largest payload that a route accepts from the broker.
     pub(super) fn max_message_bytes(&self) -> usize {
-        let limits = self
-            .sources
-            .iter()
-            .map(|source| source.route.max_message_bytes);
+        let sources = self.sources.iter();
+        let limits = sources.map(|source| source.route.max_message_bytes);
         limits.max().unwrap_or(0)
     }
 }

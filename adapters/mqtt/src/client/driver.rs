@@ -381,6 +381,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Driver<'a, S> {
             return;
         }
         self.subscribed = true;
+        for filter in self.plan.refused() {
+            self.memory.filters.refused(filter);
+        }
+        self.memory.sort_filters();
         for (source, standing) in self.plan.standings() {
             self.memory.ends.subscribed(source, standing, &self.granted);
             if let Standing::Refused(why) = standing {

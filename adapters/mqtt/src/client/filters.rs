@@ -113,6 +113,22 @@ impl SessionFilters {
         entry?.generation
     }
 
+    /// Makes a filter that the broker refused the newest, because it has no copies of the messages
+    /// that are queued until it is granted.
+    pub(super) fn refused(&mut self, filter: &TopicFilter) {
+        let others = self.filters.iter().filter(|entry| entry.filter != *filter);
+        let Some(newest) = others.map(|entry| entry.generation).max() else {
+            return;
+        };
+        let mut filters = self.filters.iter_mut();
+        if let Some(entry) =
+            filters.find(|entry| entry.filter == *filter && entry.generation <= newest)
+        {
+            entry.generation = Some(newest.map_or(1, |newest| newest.saturating_add(1)));
+            self.synced = entry.write(self.rows.as_ref());
+        }
+    }
+
     /// Records the filters that a new connection subscribes to.
     pub(super) fn update(&mut self, wanted: &[&TopicFilter], no_local: bool, has_session: bool) {
         let rows = self.rows.as_ref();

@@ -260,6 +260,7 @@ impl<D: Dial> Connector for Link<D> {
                 self.memory.restore(rows, None);
             }
             let (broker, previous) = (update.broker, &self.memory.broker);
+            self.pool.clear_redirect();
             // With the same addresses, the pool stays with the server that works.
             if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
                 self.pool.reconfigure(broker.urls.clone(), broker.reconnect);

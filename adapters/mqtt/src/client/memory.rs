@@ -308,6 +308,11 @@ impl Memory {
         let wanted: Vec<_> = self.subscriptions.filters().collect();
         self.filters
             .update(&wanted, self.broker.options.mqtt.no_local, present);
+        self.sort_filters();
+    }
+
+    /// Tells the routes which of their filters are older.
+    pub(super) fn sort_filters(&mut self) {
         self.ends.sources.set_history(|filter| {
             (
                 self.filters.generation(filter),

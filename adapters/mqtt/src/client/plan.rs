@@ -458,6 +458,14 @@ impl Plan {
             entry.sources.iter().map(move |source| (*source, standing))
         })
     }
+
+    /// Returns the filters that the broker has refused.
+    pub(super) fn refused(&self) -> impl Iterator<Item = &TopicFilter> {
+        let entries = self.subscriptions.filters().zip(&self.standings);
+        entries.filter_map(|(filter, standing)| {
+            matches!(standing, Standing::Refused(_)).then_some(filter)
+        })
+    }
 }
 
 /// The widest plain filter that holds this one and may serve it, itself if there is none.

@@ -35,18 +35,13 @@ impl From<&AclRule> for Grant {
     fn from(rule: &AclRule) -> Self {
         // A pattern that is not a filter is meant for a listener of another protocol.
         let filters = |patterns: &[String]| -> Vec<GrantFilter> {
-            patterns
-                .iter()
-                .filter_map(|text| GrantFilter::parse(text).ok())
-                .collect()
+            let parsed = patterns.iter().map(|text| GrantFilter::parse(text));
+            parsed.filter_map(Result::ok).collect()
         };
         let globs = |patterns: &[String]| patterns.iter().map(|text| Glob::new(text)).collect();
+        let principals = rule.principals.iter().map(|pattern| pattern.0.clone());
         Self {
-            principals: rule
-                .principals
-                .iter()
-                .map(|pattern| pattern.0.clone())
-                .collect(),
+            principals: principals.collect(),
             listener: rule.listener.clone(),
             publish: filters(&rule.publish),
             deny_publish: filters(&rule.deny_publish),
@@ -76,9 +71,8 @@ impl GrantFilter {
     ///
     /// [`FilterError`] when the text cannot become a filter.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        let sample = VARIABLES
-            .iter()
-            .fold(text.to_owned(), |t, v| t.replace(v, "x"));
+        let variables = ["{user}", "{client_id}", "{tenant}"].iter();
+        let sample = variables.fold(text.to_owned(), |text, name| text.replace(name, "x"));
         let filter = TopicFilter::parse(&sample)?;
         Ok(Self {
             pattern: text.into(),
@@ -92,9 +86,7 @@ impl GrantFilter {
         if self.fixed.is_some() {
             return self.fixed.clone();
         }
-        let text = expand(&self.pattern, values, |v| {
-            !v.contains(['/', '+', '#', '\0'])
-        })?;
+        let text = expand(&self.pattern, values, &['/', '+', '#', '\0'])?;
         TopicFilter::parse(&text).ok()
     }
 }
@@ -111,8 +103,8 @@ impl Glob {
 
     /// Whether `client_id` fits. A value with a `*` of its own never expands.
     pub(crate) fn matches(&self, client_id: &str, values: &Values<'_>) -> bool {
-        let safe = |value: &str| !value.contains(['/', '+', '#', '\0', '*']);
-        expand(&self.0, values, safe).is_some_and(|pattern| glob(&pattern, client_id))
+        let pattern = expand(&self.0, values, &['/', '+', '#', '\0', '*']);
+        pattern.is_some_and(|pattern| glob(&pattern, client_id))
     }
 }
 
@@ -124,61 +116,38 @@ pub(crate) struct Values<'a> {
     pub(crate) tenant: Option<&'a str>,
 }
 
-const VARIABLES: [&str; 3] = ["{user}", "{client_id}", "{tenant}"];
-
-fn expand(pattern: &str, values: &Values<'_>, safe: impl Fn(&str) -> bool) -> Option<String> {
-    let mut out = String::with_capacity(pattern.len() + 16);
-    let mut rest = pattern;
-    while let Some(open) = rest.find('{') {
-        out.push_str(&rest[..open]);
-        let tail = &rest[open..];
-        let found = VARIABLES.iter().find(|v| tail.starts_with(**v));
-        let Some(variable) = found else {
-            out.push('{');
-            rest = &tail[1..];
-            continue;
+/// Replaces the variables. Fails if a value is absent or empty, or has a `forbidden` character.
+fn expand(pattern: &str, values: &Values<'_>, forbidden: &[char]) -> Option<String> {
+    let mut parts = pattern.split('{');
+    let mut out = parts.next()?.to_owned();
+    for part in parts {
+        let (value, rest) = match part.split_once('}') {
+            Some(("user", rest)) => (values.user?, rest),
+            Some(("client_id", rest)) => (values.client_id?, rest),
+            Some(("tenant", rest)) => (values.tenant?, rest),
+            _ => ("{", part),
         };
-        let value = match *variable {
-            "{user}" => values.user,
-            "{client_id}" => values.client_id,
-            _ => values.tenant,
-        }?;
-        if value.is_empty() || !safe(value) {
+        if value.is_empty() || value.contains(forbidden) {
             return None;
         }
-        out.push_str(value);
-        rest = &tail[variable.len()..];
+        out.extend([value, rest]);
     }
-    out.push_str(rest);
     Some(out)
 }
 
-/// Iterative glob with one backtrack point: linear in practice, never recursive.
+/// Returns whether `text` matches `pattern`, in which `*` stands for any run of characters.
 fn glob(pattern: &str, text: &str) -> bool {
-    let (p, t) = (pattern.as_bytes(), text.as_bytes());
-    let (mut i, mut j) = (0, 0);
-    let mut star: Option<(usize, usize)> = None;
-    while j < t.len() {
-        match p.get(i) {
-            Some(b'*') => {
-                star = Some((i, j));
-                i += 1;
-            }
-            Some(byte) if *byte == t[j] => {
-                i += 1;
-                j += 1;
-            }
-            _ => match star {
-                Some((at, from)) => {
-                    star = Some((at, from + 1));
-                    i = at + 1;
-                    j = from + 1;
-                }
-                None => return false,
-            },
-        }
-    }
-    p[i..].iter().all(|byte| *byte == b'*')
+    let Some((leading, last)) = pattern.rsplit_once('*') else {
+        return pattern == text;
+    };
+    let (first, middle) = leading.split_once('*').unwrap_or((leading, ""));
+    let Some(rest) = text.strip_prefix(first) else {
+        return false;
+    };
+    // The earliest match of each part leaves the most text for the parts after it.
+    let mut parts = middle.split('*');
+    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+    rest.is_some_and(|rest| rest.ends_with(last))
 }
 
 #[cfg(test)]
@@ -212,5 +181,7 @@ mod tests {
         assert!(!Glob::new("{user}-*").matches("anything-x", &user("*")));
         assert!(Glob::new("a*b*c").matches("a1b2b3c", &Values::default()));
         assert!(!Glob::new("a*b*c").matches("a1b2b3", &Values::default()));
+        assert!(!Glob::new("ab*ba").matches("aba", &Values::default()));
+        assert!(Glob::new("{{user}}**").matches("{a}", &user("a")));
     }
 }

@@ -73,9 +73,7 @@ choice! {
         #[serde(rename = "3.1.1")]
         V311,
     }
-}
 
-choice! {
     /// What happens to a route whose QoS is above the broker's maximum.
     QosCap {
         /// The route does not run, and reports why.

@@ -1,6 +1,7 @@
 //! Validates the topic filters in a configuration.
 
 use weida_bridge::config::{Diagnostics, Location, Section};
+use weida_bridge::report;
 
 use super::TopicFilter;
 
@@ -28,13 +29,8 @@ pub(crate) fn check_all(
     out: &mut Diagnostics,
 ) -> Vec<String> {
     if texts.is_empty() {
-        let help = "add a filter, as in `topic = \"plant/#\"`";
-        out.error(
-            "E035",
-            section.value("topic"),
-            "`topic` has no filter",
-            help,
-        );
+        report!(out, error "E035" at section.value("topic"), "`topic` has no filter";
+            help: "add a filter, as in `topic = \"plant/#\"`");
     }
     let mut valid: Vec<String> = Vec::new();
     for (index, text) in texts.iter().enumerate() {
@@ -72,18 +68,10 @@ pub(crate) fn warn_of_foreign_wildcards(
     location: &Location,
     out: &mut Diagnostics,
 ) {
-    let Some(corrected) = translate_wildcards(text) else {
-        return;
-    };
-    if !siblings.contains(&corrected) {
-        let message =
-            format!("{text:?} uses another protocol's wildcard, which MQTT matches literally");
-        out.warning(
-            "W022",
-            location,
-            message,
-            format!("write {corrected:?}: {SYNTAX}"),
-        );
+    if let Some(corrected) = translate_wildcards(text).filter(|text| !siblings.contains(text)) {
+        report!(out, warning "W022" at location,
+            "{text:?} uses another protocol's wildcard, which MQTT matches literally";
+            help: "write {corrected:?}: {SYNTAX}");
     }
 }
 
@@ -100,12 +88,9 @@ fn translate_wildcards(text: &str) -> Option<String> {
     let mut levels = Vec::new();
     for level in text.split('/') {
         // A dot is an ordinary character, unless it separates a wildcard.
-        match level.split('.').any(|token| wildcard(token).is_some()) {
-            true => levels.extend(
-                level
-                    .split('.')
-                    .map(|token| wildcard(token).unwrap_or(token)),
-            ),
+        let tokens = level.split('.');
+        match tokens.clone().any(|token| wildcard(token).is_some()) {
+            true => levels.extend(tokens.map(|token| wildcard(token).unwrap_or(token))),
             false => levels.push(level),
         }
     }

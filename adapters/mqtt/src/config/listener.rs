@@ -135,9 +135,9 @@ pub struct WebSocket {
     pub origins: Vec<Box<str>>,
 }
 
-/// Declares an enum whose values are kebab-case words. The first one is the default.
+/// Declares enums whose values are kebab-case words. The first value of each is its default.
 macro_rules! choice {
-    ($(#[$doc:meta])* $name:ident { $($variants:tt)+ }) => {
+    ($($(#[$doc:meta])* $name:ident { $($variants:tt)+ })+) => {$(
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
         #[serde(rename_all = "kebab-case")]
@@ -145,7 +145,7 @@ macro_rules! choice {
             #[default]
             $($variants)+
         }
-    };
+    )+};
 }
 
 pub(super) use choice;
@@ -158,9 +158,7 @@ choice! {
         /// Each principal has its own client IDs.
         Principal,
     }
-}
 
-choice! {
     /// What happens to a rejected PUBLISH of an MQTT 3.1.1 client.
     V3DenyAction {
         /// The connection is closed.
@@ -168,9 +166,7 @@ choice! {
         /// The message is acknowledged, dropped and counted.
         Drop,
     }
-}
 
-choice! {
     /// What happens to a message for a session whose queue is full.
     QueueFull {
         /// The new message is dropped.
@@ -184,22 +180,7 @@ choice! {
         /// The publisher waits up to 10 s for its acknowledgement. See `queue_block_for`.
         Block,
     }
-}
 
-impl QueueFull {
-    /// Returns the value of the metric label `policy`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::DropNewest => "drop-newest",
-            Self::DropOldest => "drop-oldest",
-            Self::DropOldestQos0First => "drop-oldest-qos0-first",
-            Self::EndSession => "end-session",
-            Self::Block => "block",
-        }
-    }
-}
-
-choice! {
     /// Whether sessions can outlast their connections.
     SessionRetention {
         /// They can, up to `session_expiry_max`.
@@ -207,9 +188,7 @@ choice! {
         /// Every session ends with its connection.
         Never,
     }
-}
 
-choice! {
     /// What a session without a connection survives.
     DurableSessions {
         /// A restart and a power failure. The store must sync.
@@ -219,9 +198,7 @@ choice! {
         /// Neither. It ends with the process.
         Process,
     }
-}
 
-choice! {
     /// What a shutdown does with wills.
     WillOnShutdown {
         /// They are published if their clients do not reconnect after the next start.
@@ -229,9 +206,7 @@ choice! {
         /// They are published immediately.
         Publish,
     }
-}
 
-choice! {
     /// How a shared subscription chooses among the members that can take a message.
     ShareStrategy {
         /// The member with the fewest unacknowledged messages.
@@ -247,9 +222,7 @@ choice! {
         /// The same member for each publisher.
         HashClient,
     }
-}
 
-choice! {
     /// When a shared subscription gives a member's unacknowledged QoS 1 messages to the others.
     Reassign {
         /// When the member's session ends.
@@ -257,9 +230,7 @@ choice! {
         /// When the member disconnects. This is sooner, but can cause duplicates.
         OnDisconnect,
     }
-}
 
-choice! {
     /// What a keep-alive interval of 0 means.
     KeepAliveZero {
         /// An MQTT 5 client gets `keep_alive_max` instead.
@@ -267,9 +238,7 @@ choice! {
         /// The connection has no keep-alive timeout.
         Allow,
     }
-}
 
-choice! {
     /// What happens to a QoS 0 message that the ACL denies.
     Qos0Refusal {
         /// It is dropped and counted.
@@ -277,14 +246,25 @@ choice! {
         /// The client is disconnected.
         Disconnect,
     }
-}
 
-choice! {
     /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
     TransientDedup {
         /// In the session.
         Memory,
         /// In the store, which detects duplicates across connections but costs a sync per message.
         Durable,
+    }
+}
+
+impl QueueFull {
+    /// Returns the value of the metric label `policy`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::DropNewest => "drop-newest",
+            Self::DropOldest => "drop-oldest",
+            Self::DropOldestQos0First => "drop-oldest-qos0-first",
+            Self::EndSession => "end-session",
+            Self::Block => "block",
+        }
     }
 }

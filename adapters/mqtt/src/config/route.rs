@@ -75,18 +75,6 @@ pub struct IngressRoute {
     pub qos_cap: u8,
 }
 
-impl IngressRoute {
-    /// Creates a route with one filter and default settings.
-    pub fn new(route: Route, listener: &str, filter: TopicFilter) -> Self {
-        Self {
-            route,
-            listener: listener.into(),
-            filters: vec![filter],
-            qos_cap: 2,
-        }
-    }
-}
-
 /// A route to the sessions of a listener's group.
 #[derive(Debug, Clone)]
 pub struct EgressRoute {
@@ -96,15 +84,4 @@ pub struct EgressRoute {
     pub listener: Arc<str>,
     /// The route's `to` table.
     pub to: SinkConfig,
-}
-
-impl EgressRoute {
-    /// Creates a route with default settings.
-    pub fn new(route: Route, listener: &str) -> Self {
-        Self {
-            route,
-            listener: listener.into(),
-            to: SinkConfig::default(),
-        }
-    }
 }

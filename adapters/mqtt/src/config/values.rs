@@ -94,11 +94,8 @@ impl<'de> Deserialize<'de> for ProxyProtocol {
                 let mut addresses = Vec::new();
                 while let Some(text) = items.next_element::<String>()? {
                     let Ok(address) = text.parse::<IpAddr>() else {
-                        return Err(invalid(
-                            "E020",
-                            format!("{text:?} is not an IP address"),
-                            HELP,
-                        ));
+                        let message = format!("{text:?} is not an IP address");
+                        return Err(invalid("E020", message, HELP));
                     };
                     addresses.push(address.to_canonical());
                 }

@@ -21,7 +21,7 @@ pub(crate) const BAD_SEED: Disconnect = refused("the nkey seed or credentials fi
 pub(crate) const BAD_FILE: Disconnect =
     Disconnect::new(Tls, "cannot load the credentials or TLS files").broken();
 pub(crate) const NO_HEADERS: Disconnect =
-    misconfigured("the server does not support message headers");
+    misconfigured("the server does not support message headers").with_retry(Retry::Backoff);
 pub(crate) const NO_INBOX: Disconnect = misconfigured(
     "no permission to subscribe to the reply inbox; allow it on the server or change \
      nats.inbox_prefix",

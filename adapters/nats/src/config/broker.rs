@@ -6,6 +6,7 @@ use smart_default::SmartDefault;
 use weida_bridge::config::{
     BrokerConfig, Diagnostics, FilePath, HOUR, SECOND, Secret, Section, Time, files,
 };
+use weida_bridge::report;
 use weida_net::{UrlSyntax, check};
 
 use super::check_name;
@@ -74,9 +75,9 @@ impl BrokerOptions {
         check_name("jetstream_domain", domain, &nats, out);
         let prefix = self.nats.inbox_prefix.as_str();
         if !is_literal(prefix) {
-            let message = format!("the inbox prefix {prefix:?} contains a wildcard");
-            let help = "write a subject without wildcards, such as `inbox_prefix = \"_INBOX_gw\"`";
-            out.error("E035", nats.value("inbox_prefix"), message, help);
+            report!(out, error "E035" at nats.value("inbox_prefix"),
+                "the inbox prefix {prefix:?} contains a wildcard";
+                help: "write a subject without wildcards, such as `inbox_prefix = \"_INBOX_gw\"`");
         }
     }
 }
@@ -85,20 +86,16 @@ fn check_login(section: &Section, out: &mut Diagnostics) {
     let logins = ["username", "token", "nkey_seed", "creds_file"];
     let mut given = logins.into_iter().filter(|key| section.has(key));
     if let (Some(first), Some(second)) = (given.next(), given.next()) {
-        let message = format!("the broker has two logins, `{first}` and `{second}`");
-        let help = "keep the login that the server expects, and remove the keys of the other";
-        return out.error("E012", section.key(second).without_excerpt(), message, help);
+        return report!(out, error "E012" at section.key(second).without_excerpt(),
+            "the broker has two logins, `{first}` and `{second}`";
+            help: "keep the login that the server expects, and remove the keys of the other");
     }
-    let (message, help) = match (section.has("username"), section.has("password")) {
-        (true, false) => (
-            "`username` is set without a password",
-            "add `password_env = \"NATS_PASSWORD\"` and set that environment variable",
-        ),
-        (false, true) => (
-            "a password is set without `username`",
-            "add `username`, or use `token_env` or `token_file` if the server expects a token",
-        ),
-        (true, true) | (false, false) => return,
-    };
-    out.error("E009", section.location(), message, help);
+    if section.has("username") && !section.has("password") {
+        report!(out, error "E009" at section.location(), "`username` is set without a password";
+            help: "add `password_env = \"NATS_PASSWORD\"` and set that environment variable");
+    } else if section.has("password") && !section.has("username") {
+        report!(out, error "E009" at section.location(), "a password is set without `username`";
+            help: "add `username`, or use `token_env` or `token_file` if the server expects a \
+                   token");
+    }
 }

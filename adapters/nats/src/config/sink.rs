@@ -5,14 +5,10 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::Level;
-use weida_bridge::adapter::{EndContext, Exchange, GraphNode, SinkCaps, Support};
 use weida_bridge::config::{Count, Diagnostics, HOUR, SECOND, Section, Time};
-use weida_bridge::engine::Unroutable;
+use weida_bridge::report;
 
-use super::{NOT_CONNECTED, NOT_STORED, check_bucket, check_name, core_loss};
-use crate::bridge::reserved_subjects;
-use crate::{NATS, NatsAdapter};
+use super::{check_bucket, check_name};
 
 /// A route's destination at a NATS broker: core subjects, a stream or a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
@@ -94,13 +90,6 @@ pub(crate) enum Answers {
 }
 
 impl SinkConfig {
-    pub(crate) fn exchange(&self) -> Exchange {
-        match self.reply.is_some() || (self.bucket.is_some() && self.kv == KvOperation::Get) {
-            true => Exchange::Request,
-            false => Exchange::Either,
-        }
-    }
-
     pub(crate) fn target(&self, is_request: bool) -> Target {
         match (self.bucket.clone(), self.expect_stream.clone(), self.reply) {
             (Some(bucket), ..) => match self.kv {
@@ -122,45 +111,8 @@ impl SinkConfig {
         }
     }
 
-    /// Checks the table and describes the sink.
-    pub(crate) fn caps(&self, cx: &EndContext<'_, NatsAdapter>, out: &mut Diagnostics) -> SinkCaps {
-        let (broker, target) = (cx.instance(), self.target(cx.scope.is_request));
-        self.check(&target, cx.section, out);
-        let max_ack = match target {
-            Target::Stream { .. } | Target::Put { .. } if broker.options.nats.sync_always => (
-                Level::Stored,
-                "a stream stores messages, but does not process them",
-            ),
-            Target::Stream { .. } | Target::Put { .. } => (
-                Level::Accepted,
-                "NATS servers sync to disk only periodically, unless they have `sync_interval: \
-                 always` and the broker has `nats = { sync_always = true }`",
-            ),
-            Target::Subject | Target::Ask(_) | Target::Get { .. } => (
-                Level::Receipt,
-                "core NATS only confirms that the server has received a message",
-            ),
-        };
-        let mut caps = SinkCaps {
-            template: self.subject.clone(),
-            template_key: "subject",
-            reserved: reserved_subjects(&target, &broker.options.nats.inbox_prefix),
-            confirms: max_ack.0,
-            max_ack,
-            ack_only: cx.scope.is_request && !matches!(target, Target::Ask(_) | Target::Get { .. }),
-            node: GraphNode::Broker(broker.name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
-            ..SinkCaps::new(&NATS)
-        };
-        if matches!(target, Target::Subject | Target::Ask(_)) {
-            caps.reliable = Support::No(NOT_STORED);
-            caps.unroutable = Unroutable::Filter;
-            caps.losses.push(core_loss());
-        }
-        caps
-    }
-
-    fn check(&self, target: &Target, section: &Section, out: &mut Diagnostics) {
+    /// Checks the table, `section`.
+    pub(crate) fn check(&self, target: &Target, section: &Section, out: &mut Diagnostics) {
         if self.reply != Some(ReplyMode::Many) {
             let subject = "a destination without `reply = \"many\"`";
             section.reject(&["max_replies", "window"], subject, out);
@@ -179,19 +131,14 @@ impl SinkConfig {
                 section.reject(&["expect_stream", "dedup"], "a bucket", out);
             }
         }
-        let location = section.value("reply");
-        match (self.reply, target) {
-            (Some(ReplyMode::First | ReplyMode::Many), _) => {
-                let message =
-                    "a stream or bucket has no responders whose replies could be collected";
-                out.error("E008", location, message, "remove `reply`");
-            }
-            (Some(ReplyMode::None), Target::Get { .. }) => {
-                let message =
-                    "`reply` has no effect, because `kv = \"get\"` replies with the value";
-                out.warning("W015", location, message, "remove `reply`");
-            }
-            (Some(ReplyMode::None) | None, _) => {}
+        if matches!(self.reply, Some(ReplyMode::First | ReplyMode::Many)) {
+            report!(out, error "E008" at section.value("reply"),
+                "a stream or bucket has no responders whose replies could be collected";
+                help: "remove `reply`");
+        } else if self.reply.is_some() && matches!(target, Target::Get { .. }) {
+            report!(out, warning "W015" at section.value("reply"),
+                "`reply` has no effect, because `kv = \"get\"` replies with the value";
+                help: "remove `reply`");
         }
     }
 }

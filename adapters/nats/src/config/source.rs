@@ -7,17 +7,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use smart_default::SmartDefault;
-use weida_bridge::adapter::{
-    ComponentSpec, DeadLetterOverflow, EndContext, GraphNode, NativeDeadLetters, RouteEndSpec,
-    SourceCaps, Subscriptions, Support,
-};
+use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
 use weida_bridge::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR};
+use weida_bridge::report;
 
 use super::subject::translate_foreign_wildcards;
-use super::{KvOperation, NOT_CONNECTED, NOT_STORED, SinkConfig};
-use super::{check_bucket, check_name, core_loss};
+use super::{check_bucket, check_name};
+use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};
-use crate::{NATS, NatsAdapter};
 
 /// The subjects of the server's APIs and of replies. A route that read them by accident would
 /// answer or acknowledge the messages of other clients.
@@ -159,51 +156,22 @@ impl SourceConfig {
         subjects
     }
 
-    /// Checks the table and describes the source.
-    pub(crate) fn caps(
-        &self,
-        cx: &EndContext<'_, NatsAdapter>,
-        out: &mut Diagnostics,
-    ) -> SourceCaps {
-        let (section, broker) = (cx.section, cx.instance());
-        let mut caps = SourceCaps {
-            filters: self.subject.iter().map(Subject::to_string).collect(),
-            node: GraphNode::Broker(broker.name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
-            ..SourceCaps::new(&NATS)
-        };
-        if let Some(bucket) = &self.bucket {
-            self.check_watch(bucket, section, out);
-            let reason = Support::No("a bucket watch can skip intermediate values");
-            (caps.acks, caps.redelivers) = (reason, reason);
-            caps.filters = vec![self.watched_keys().to_owned()];
-        } else if self.stream.is_some() {
-            self.check_stream(section, out);
-            caps.is_queue = true;
-            caps.native_dead_letters = NativeDeadLetters::Yes;
-            caps.dead_letter_overflow = DeadLetterOverflow::Block;
-        } else {
-            self.check_core(&broker.options.nats.inbox_prefix, section, out);
-            (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
-            // The server disconnects a subscriber that stops reading, so bursts need more room.
-            (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
-            let in_group = "across the members of a queue group";
-            caps.unordered = self.queue.is_some().then_some(in_group);
-            caps.losses.push(core_loss());
-        }
-        if caps.filters.is_empty() {
-            caps.filters.push(">".to_owned());
+    /// Checks the table, `section`.
+    pub(crate) fn check(&self, inbox_prefix: &Subject, section: &Section, out: &mut Diagnostics) {
+        match (&self.bucket, &self.stream) {
+            (Some(bucket), _) => self.check_watch(bucket, section, out),
+            (None, Some(_)) => self.check_stream(section, out),
+            (None, None) => self.check_core(inbox_prefix, section, out),
         }
         self.check_wildcards(section, out);
-        caps
     }
 
     fn check_core(&self, inbox_prefix: &Subject, section: &Section, out: &mut Diagnostics) {
-        if !section.has("subject") || section.texts("subject").is_empty() {
-            let help = "add `subject = \"plant.>\"` for core NATS, `stream = \"ORDERS\"` for \
-                        JetStream, or `bucket = \"settings\"` for a key-value bucket";
-            let message = "`from` names no subject, stream or bucket";
-            return out.error("E031", section.location(), message, help);
+        if section.texts("subject").is_empty() {
+            return report!(out, error "E031" at section.location(),
+                "`from` names no subject, stream or bucket";
+                help: "add `subject = \"plant.>\"` for core NATS, `stream = \"ORDERS\"` for \
+                       JetStream, or `bucket = \"settings\"` for a key-value bucket");
         }
         section.reject(STREAM_KEYS, "a NATS source without `stream`", out);
         section.reject(&["watch"], "a NATS source without `bucket`", out);
@@ -215,10 +183,10 @@ impl SourceConfig {
             let mut system = SYSTEM_SUBJECTS.into_iter().chain([inboxes.as_str()]);
             let matched = system.find(|system| overlap(subject, system));
             if let Some(system) = matched.filter(|_| !self.allow_system && !is_specific) {
-                let message = format!("{subject:?} matches the system subjects {system:?}");
-                let help = "start the subject with a token of your own, such as \"plant.>\", or \
-                            add `allow_system = true` to `from`";
-                out.error("E056", section.item("subject", index), message, help);
+                report!(out, error "E056" at section.item("subject", index),
+                    "{subject:?} matches the system subjects {system:?}";
+                    help: "start the subject with a token of your own, such as \"plant.>\", or \
+                           add `allow_system = true` to `from`");
             }
         }
     }
@@ -226,15 +194,15 @@ impl SourceConfig {
     fn check_watch(&self, bucket: &str, section: &Section, out: &mut Diagnostics) {
         check_bucket(bucket, section, out);
         if self.stream.is_some() {
-            let message = "`from` has both `bucket` and `stream`";
-            let help = "remove one of them, and read it with a second route";
-            return out.error("E031", section.key("stream"), message, help);
+            return report!(out, error "E031" at section.key("stream"),
+                "`from` has both `bucket` and `stream`";
+                help: "remove one of them, and read it with a second route");
         }
         if section.has("subject") {
-            let message = "a bucket has keys instead of subjects";
-            let help =
-                "remove this key, and select the keys with `watch`, as in `watch = \"app.>\"`";
-            out.error("E031", section.key("subject"), message, help);
+            report!(out, error "E031" at section.key("subject"),
+                "a bucket has keys instead of subjects";
+                help: "remove this key, and select the keys with `watch`, as in \
+                       `watch = \"app.>\"`");
         }
         section.reject(&[CORE_KEYS, STREAM_KEYS].concat(), "a bucket", out);
     }
@@ -246,39 +214,31 @@ impl SourceConfig {
         if !self.manages_consumer() {
             let ensure = "set `provision = \"ensure\"` in `from`";
             if self.consumer.is_none() {
-                let message = "`provision = \"passive\"` needs the name of an existing consumer";
-                let help = "add `consumer = \"NAME\"`, or remove `provision`";
-                out.error("E009", section.value("provision"), message, help);
+                report!(out, error "E009" at section.value("provision"),
+                    "`provision = \"passive\"` needs the name of an existing consumer";
+                    help: "add `consumer = \"NAME\"`, or remove `provision`");
             } else if !self.stream_subjects.is_empty() {
-                let message = "a route that does not manage its consumer cannot create a stream";
-                let help = format!("{ensure}, or remove `stream_subjects`");
-                out.error("E056", section.key("stream_subjects"), message, help);
+                report!(out, error "E056" at section.key("stream_subjects"),
+                    "a route that does not manage its consumer cannot create a stream";
+                    help: "{ensure}, or remove `stream_subjects`");
             } else if section.has("start") {
-                let message =
+                report!(out, warning "W015" at section.key("start"),
                     "`start` has no effect on a consumer that the gateway does not create";
-                let help = format!("remove `start`, or {ensure}");
-                out.warning("W015", section.key("start"), message, help);
+                    help: "remove `start`, or {ensure}");
             }
         }
         if self.ack_wait.is_some() && !self.backoff.is_empty() {
-            let message = "`ack_wait` has no effect, because the delays of `backoff` replace it";
-            out.warning(
-                "W015",
-                section.key("ack_wait"),
-                message,
-                "remove `ack_wait`",
-            );
+            report!(out, warning "W015" at section.key("ack_wait"),
+                "`ack_wait` has no effect, because the delays of `backoff` replace it";
+                help: "remove `ack_wait`");
         }
         // Each restart of the gateway costs a waiting message one delivery.
-        let minimum =
-            i64::try_from(self.backoff.len()).map_or(i64::MAX, |delays| delays.max(4) + 1);
+        let minimum = i64::try_from(self.backoff.len().max(4) + 1).unwrap_or(i64::MAX);
         if let Some(deliveries) = self.max_deliver.filter(|max| *max != -1 && *max < minimum) {
-            let message = format!(
+            report!(out, error "E056" at section.value("max_deliver"),
                 "`max_deliver = {deliveries}` is too low: it must allow for restarts of the \
-                 gateway, and exceed the number of `backoff` delays"
-            );
-            let help = format!("set `max_deliver` to at least {minimum}, or to -1 for no limit");
-            out.error("E056", section.value("max_deliver"), message, help);
+                 gateway, and exceed the number of `backoff` delays";
+                help: "set `max_deliver` to at least {minimum}, or to -1 for no limit");
         }
     }
 
@@ -292,40 +252,14 @@ impl SourceConfig {
                 let Some(corrected) = translate_foreign_wildcards(subject.as_str()) else {
                     continue;
                 };
-                let message = format!(
-                    "\"{subject}\" uses the wildcard syntax of another protocol, which NATS \
-                     matches literally"
-                );
                 let mut help = format!("write {corrected:?}");
                 if self.is_core() && corrected.split('.').all(|token| matches!(token, "*" | ">")) {
                     help += ", and add `allow_system = true` to `from`";
                 }
-                out.warning("W022", section.item(key, index), message, help);
+                report!(out, warning "W022" at section.item(key, index),
+                    "\"{subject}\" uses the wildcard syntax of another protocol, which NATS \
+                     matches literally"; help: "{help}");
             }
-        }
-    }
-
-    /// Returns the filters with which this source receives what `sink` sends to the same broker.
-    pub(crate) fn subscriptions(
-        &self,
-        caps: &SourceCaps,
-        sink: &SinkConfig,
-    ) -> Option<Subscriptions> {
-        if self.bucket != sink.bucket || sink.kv == KvOperation::Get {
-            return None;
-        }
-        match (&self.stream, &sink.expect_stream) {
-            (Some(read), Some(written)) if read != written => None,
-            // The stream captures whichever core publishes match its subjects.
-            (Some(_), None) if self.subject.is_empty() => Some(Subscriptions {
-                filters: self
-                    .stream_subjects
-                    .iter()
-                    .map(Subject::to_string)
-                    .collect(),
-                may_read_more: true,
-            }),
-            _ => Some(Subscriptions::of(caps)),
         }
     }
 }
@@ -342,21 +276,14 @@ pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Di
         if let Some(consumer) = &config.consumer
             && let Some(other) = sources[..index].iter().find(shares_consumer)
         {
-            let other = &other.spec.route.id;
-            let message =
-                format!("route `{other}` reads consumer `{consumer}` with other subjects");
-            let help = "name another consumer here, or remove `consumer` and `provision`";
-            out.error("E056", end.section.value("consumer"), message, help);
+            report!(out, error "E056" at end.section.value("consumer"),
+                "route `{}` reads consumer `{consumer}` with other subjects", other.spec.route.id;
+                help: "name another consumer here, or remove `consumer` and `provision`");
         }
         if config.stream.is_some() && end.spec.max_in_flight > MAX_UNACKNOWLEDGED {
-            let message = format!("a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight");
-            let help = format!("set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
-            out.error(
-                "E056",
-                end.spec.section.value("max_in_flight"),
-                message,
-                help,
-            );
+            report!(out, error "E056" at end.spec.section.value("max_in_flight"),
+                "a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight";
+                help: "set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
         }
     }
 }
@@ -367,21 +294,16 @@ pub(crate) fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>])
     let default_stream =
         |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
     let mut readers: HashMap<_, Vec<_>> = HashMap::new();
-    for end in specs
-        .iter()
-        .flat_map(|spec| spec.sources.iter().chain(&spec.disabled_sources))
-    {
-        if let Some(stream) = default_stream(&end.config) {
-            readers
-                .entry(stream)
-                .or_default()
-                .push(StreamReader::new(end));
+    for spec in &*specs {
+        for end in spec.sources.iter().chain(&spec.disabled_sources) {
+            if let Some(stream) = default_stream(&end.config) {
+                let reader = StreamReader::new(end);
+                readers.entry(stream).or_default().push(reader);
+            }
         }
     }
-    let readers: HashMap<_, Arc<[_]>> = readers
-        .into_iter()
-        .map(|(stream, readers)| (stream, readers.into()))
-        .collect();
+    let share = |(stream, readers)| (stream, Arc::from(readers));
+    let readers: HashMap<_, Arc<[StreamReader]>> = readers.into_iter().map(share).collect();
     for end in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
         if let Some(stream) = default_stream(&end.config) {
             end.config.stream_readers = Arc::clone(&readers[&stream]);

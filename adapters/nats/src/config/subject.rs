@@ -15,11 +15,8 @@ impl<'de> Deserialize<'de> for Subject {
         subject.ok_or_else(|| {
             let help = "write tokens without spaces and separate them with dots; `*` matches one \
                         token, and `>` at the end matches the rest, as in \"plant.*.temp\"";
-            invalid(
-                "E035",
-                format!("{text:?} is not a valid NATS subject"),
-                help,
-            )
+            let message = format!("{text:?} is not a valid NATS subject");
+            invalid("E035", message, help)
         })
     }
 }
@@ -57,24 +54,21 @@ impl<'de> Deserialize<'de> for QueueGroup {
 /// Translates a filter that uses the wildcards of MQTT or AMQP, or slashes between wildcards.
 /// Returns `None` for any other subject.
 pub(super) fn translate_foreign_wildcards(subject: &str) -> Option<String> {
-    let has_own_wildcard = |token: &str| matches!(token, "*" | ">");
-    let is_foreign = |token: &str| {
-        let is_wildcard = |level: &str| matches!(level, "#" | "+" | "*" | ">");
-        !has_own_wildcard(token) && token.split('/').any(is_wildcard)
-    };
+    let is_wildcard = |level: &str| matches!(level, "#" | "+" | "*" | ">");
+    let is_foreign = |token: &str| !matches!(token, "*" | ">") && token.split('/').any(is_wildcard);
     if !subject.split('.').any(is_foreign) {
         return None;
     }
     let mut tokens = Vec::new();
     for level in subject.split(['.', '/']).filter(|level| !level.is_empty()) {
-        match level {
-            "+" => tokens.push("*"),
-            // AMQP allows `#` in the middle, which NATS cannot express.
-            "#" | ">" => {
-                tokens.push(">");
-                break;
-            }
-            _ => tokens.push(level),
+        tokens.push(match level {
+            "+" => "*",
+            "#" => ">",
+            other => other,
+        });
+        // AMQP allows `#` in the middle, which NATS cannot express.
+        if matches!(level, "#" | ">") {
+            break;
         }
     }
     Some(tokens.join("."))

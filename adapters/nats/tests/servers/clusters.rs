@@ -85,7 +85,7 @@ async fn a_consumer_is_read_at_another_server(servers: &[Server]) {
         .with("provision = 'ensure'")
         .with("ack_wait = '2s'")
         .with("start = 'new'");
-    let broker = cluster_of(&servers);
+    let broker = cluster_of(servers);
     let world = World::start(&broker, fabric, vec![consumes("in", origin)], Vec::new());
     world.here("in").await;
     let sends = |numbers: Range<usize>| {

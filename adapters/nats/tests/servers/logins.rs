@@ -40,7 +40,7 @@ fn start(broker: &Table) -> (World, weida_bridge::memory::EgressProbe) {
     let fabric = MemoryFabric::new();
     let out = fabric.add_egress("out", 8);
     (
-        World::start(&broker, fabric, Vec::new(), vec![writes("out")]),
+        World::start(broker, fabric, Vec::new(), vec![writes("out")]),
         out,
     )
 }

@@ -9,10 +9,10 @@ use weida_bridge::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Limits, ListenerConfig};
+use weida_bridge::config::{BrokerConfig, Diagnostics, ListenerConfig};
 use zeroize::Zeroizing;
 
-use super::check::{self, parse_key};
+use super::check::{TableChecker, parse_key};
 use super::config::{Curve, Options, PrefixMatch, Sink, Source};
 use super::settings::{Auth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
 use super::{SocketPattern, ZmqSocket, ends, metrics, setup};
@@ -81,16 +81,15 @@ impl SocketRole for ListenerConfig {
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let (common, options) = (&instance.common, &mut instance.options);
-        let caps = check::listener(common, options, &instance.section, out);
+        let section = &instance.section;
+        let mut caps = TableChecker { section, out }.listener(common, options);
         let limit = common.max_message_bytes();
         let limit = limit.unwrap_or_else(|| settings.limits.max_message_bytes.get());
         let budget = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
         let peers = usize::try_from(budget / peer_bytes(options, limit)).unwrap_or(usize::MAX);
         let peers = peers.clamp(MIN_PEERS, MAX_PEERS);
-        InstanceCaps {
-            default_max_sessions: Some(peers.min(settings.limits.max_sessions.get())),
-            ..caps
-        }
+        caps.default_max_sessions = Some(peers.min(settings.limits.max_sessions.get()));
+        caps
     }
 
     fn configure(
@@ -131,12 +130,8 @@ impl SocketRole for BrokerConfig {
         _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        check::broker(
-            &instance.common,
-            &mut instance.options,
-            &instance.section,
-            out,
-        );
+        let section = &instance.section;
+        TableChecker { section, out }.broker(&instance.common, &mut instance.options);
         InstanceCaps::default()
     }
 
@@ -217,24 +212,20 @@ impl<R: SocketRole> Adapter for Zmq<R> {
         for spec in specs {
             ends::check_routes(spec, out);
             // Otherwise, removing the route with the largest limit would close the socket.
-            for instance in &mut spec.instances {
-                if !instance.section.has("max_message_bytes") {
-                    instance.common.clear_derived_limit();
-                }
+            if !spec.instance().section.has("max_message_bytes") {
+                spec.instances[0].common.clear_derived_limit();
             }
         }
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        let used = |limits: &Limits| {
-            let connections = (
-                limits.max_connections_per_ip,
-                limits.new_connections_per_second,
-            );
-            let filters = (limits.max_filters_per_session, limits.max_filters_total);
-            (limits.max_message_bytes, connections, filters)
-        };
-        current.drain_timeout == next.drain_timeout && used(&current.limits) == used(&next.limits)
+        let (old, new) = (&current.limits, &next.limits);
+        current.drain_timeout == next.drain_timeout
+            && old.max_message_bytes == new.max_message_bytes
+            && old.max_connections_per_ip == new.max_connections_per_ip
+            && old.new_connections_per_second == new.new_connections_per_second
+            && old.max_filters_per_session == new.max_filters_per_session
+            && old.max_filters_total == new.max_filters_total
     }
 
     fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
@@ -263,15 +254,12 @@ const fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
 
 /// Returns the socket's own size limit, or else one that no route exceeds.
 pub(super) fn max_message_bytes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>) -> usize {
-    spec.instance()
-        .common
-        .max_message_bytes()
-        .unwrap_or_else(|| {
-            let sources = spec.sources.iter().map(|end| &end.spec);
-            let routes = sources.chain(spec.sinks.iter().map(|end| &end.spec));
-            let limits = routes.map(|route| route.route.max_message_bytes);
-            limits.fold(spec.settings.limits.max_message_bytes.get(), usize::max)
-        })
+    let sources = spec.sources.iter().map(|end| &end.spec);
+    let routes = sources.chain(spec.sinks.iter().map(|end| &end.spec));
+    let limits = routes.map(|route| route.route.max_message_bytes);
+    let largest = limits.fold(spec.settings.limits.max_message_bytes.get(), usize::max);
+    let own = spec.instance().common.max_message_bytes();
+    own.unwrap_or(largest)
 }
 
 fn socket_settings<R: SocketRole>(

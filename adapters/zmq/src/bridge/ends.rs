@@ -1,15 +1,15 @@
 //! Validates the route ends at a socket, and describes them to the gateway.
 
-use weida_bridge::NamedLoss;
 use weida_bridge::adapter::{
     ComponentSpec, EndContext, Exchange, GraphNode, Rejections, RoleKind, SinkCaps, SourceCaps,
     Support,
 };
 use weida_bridge::config::{Bind, Diagnostics, Location, Section};
 use weida_bridge::engine::Unroutable;
+use weida_bridge::{NamedLoss, report};
 
 use super::adapter::{SocketRole, Zmq};
-use super::check::{describe, tcp_target, warn_unused};
+use super::check::{TableChecker, describe, tcp_target};
 use super::config::{OnError, Sink, Source};
 use super::{FrameLayout, SocketPattern, ZEROMQ};
 
@@ -45,17 +45,15 @@ pub(super) fn source<R: SocketRole>(
     }
     for (index, prefix) in source.topic.iter().enumerate() {
         if let Some(literal) = before_wildcard(prefix) {
-            let message = format!("ZeroMQ has no wildcards, so {prefix:?} is matched literally");
-            let help = format!("write {literal:?} to receive every topic that starts with it");
-            out.warning("W022", section.item("topic", index), message, help);
+            report!(out, warning "W022" at section.item("topic", index),
+                "ZeroMQ has no wildcards, so {prefix:?} is matched literally";
+                help: "write {literal:?} to receive every topic that starts with it");
         }
     }
     let mut losses = vec![no_acks_loss()];
     if pattern.has_requests() && source.on_error == OnError::Silent {
-        losses.push(NamedLoss::new(
-            "L9",
-            "a requester is not told that its request failed",
-        ));
+        let detail = "a requester is not told that its request failed";
+        losses.push(NamedLoss::new("L9", detail));
     }
     SourceCaps {
         prefixes: source.topic.to_vec(),
@@ -82,20 +80,14 @@ pub(super) fn sink<R: SocketRole>(
     cx: &EndContext<'_, Zmq<R>>,
     out: &mut Diagnostics,
 ) -> SinkCaps {
-    let options = &cx.instance().options;
+    let (options, section) = (&cx.instance().options, cx.section);
     let is_publisher = options.pattern.has_topics();
     sink.layout = check_end(sink.frames.as_deref(), false, cx, out);
     if !is_publisher {
-        cx.section
-            .reject(&["prefix_match"], &describe(options), out);
+        section.reject(&["prefix_match"], &describe(options), out);
     }
     if !sink.layout.has_topic() {
-        warn_unused(
-            cx.section,
-            "topic",
-            "unless `frames` includes the topic",
-            out,
-        );
+        TableChecker { section, out }.warn_unused("topic", "unless `frames` includes the topic");
     }
     SinkCaps {
         template: sink.topic.clone(),
@@ -115,10 +107,8 @@ pub(super) fn sink<R: SocketRole>(
 }
 
 fn no_acks_loss() -> NamedLoss {
-    NamedLoss::new(
-        "L10",
-        "ZeroMQ has no acknowledgements, so a sent message may not arrive",
-    )
+    let detail = "ZeroMQ has no acknowledgements, so a sent message may not arrive";
+    NamedLoss::new("L10", detail)
 }
 
 /// Checks what sources and sinks have in common, and returns the frame layout.
@@ -136,9 +126,9 @@ fn check_end<R: SocketRole>(
             true => ("only sends", "to", "`sub`, `pull` or `router`"),
             false => ("only receives", "from", "`pub`, `push` or `dealer`"),
         };
-        let message = format!("`{name}` is {socket}, which {problem}");
-        let help = format!("use it in `{other_end}`, or change its `pattern` to {patterns}");
-        out.error("E048", name_location(section), message, help);
+        report!(out, error "E048" at name_location(section),
+            "`{name}` is {socket}, which {problem}";
+            help: "use it in `{other_end}`, or change its `pattern` to {patterns}");
     }
     let layout = frames.and_then(|frames| parse_frames(frames, is_source, section, out));
     let layout = layout.unwrap_or_else(|| match pattern.has_topics() {
@@ -146,11 +136,8 @@ fn check_end<R: SocketRole>(
         false => FrameLayout::Single,
     });
     if !pattern.has_topics() && !layout.has_topic() {
-        section.reject(
-            &["topic_encoding"],
-            &format!("{socket} without a topic frame"),
-            out,
-        );
+        let subject = format!("{socket} without a topic frame");
+        section.reject(&["topic_encoding"], &subject, out);
     }
     layout
 }
@@ -162,25 +149,21 @@ fn parse_frames(
     out: &mut Diagnostics,
 ) -> Option<FrameLayout> {
     const NAMED: &str = "set `frames` to \"single\", \"topic-payload\" or \"cbor\"";
-    let (code, message, help) = match section.text("frames") {
+    let location = section.value("frames");
+    match section.text("frames") {
         Some("single") => return Some(FrameLayout::Single),
         Some("topic-payload") => return Some(FrameLayout::TopicPayload),
         Some("cbor") => return Some(FrameLayout::Cbor),
-        Some(other) => ("E008", format!("{other:?} is not a frame layout"), NAMED),
-        None if is_source => (
-            "E045",
-            "a list of frames only works in `to`".to_owned(),
-            NAMED,
-        ),
+        Some(other) => report!(out, error "E008" at location,
+            "{other:?} is not a frame layout"; help: "{NAMED}"),
+        None if is_source => report!(out, error "E045" at location,
+            "a list of frames only works in `to`"; help: "{NAMED}"),
         None => match FrameLayout::parts(frames.iter().map(String::as_str)) {
             Ok(layout) => return Some(layout),
-            Err(error) => {
-                let help = "write a list such as `frames = [\"{topic}\", \"{payload}\"]`";
-                ("E036", error.to_string(), help)
-            }
+            Err(error) => report!(out, error "E036" at location, "{error}";
+                help: "write a list such as `frames = [\"{{topic}}\", \"{{payload}}\"]`"),
         },
-    };
-    out.error(code, section.value("frames"), message, help);
+    }
     None
 }
 
@@ -203,17 +186,15 @@ fn graph_node<R: SocketRole>(cx: &EndContext<'_, Zmq<R>>) -> GraphNode {
         None => {
             let path = Bind::Unix(endpoint.strip_prefix("ipc://")?.into());
             let mut listeners = cx.scope.listeners.iter();
-            Some(
-                &*listeners
-                    .find(|listener| listener.addresses.contains(&path))?
-                    .name,
-            )
+            let found = listeners.find(|listener| listener.addresses.contains(&path))?;
+            Some(&*found.name)
         }
     };
     let mut endpoints = instance.options.connect_endpoints.iter();
-    let listener = endpoints
-        .find_map(own_listener)
-        .filter(|_| R::KIND == RoleKind::Broker);
+    let listener = match R::KIND {
+        RoleKind::Broker => endpoints.find_map(own_listener),
+        RoleKind::Listener => None,
+    };
     GraphNode::Local(format!("zmq/{}", listener.unwrap_or(&instance.name)))
 }
 
@@ -226,39 +207,29 @@ pub(super) fn check_routes<R: SocketRole>(spec: &ComponentSpec<Zmq<R>>, out: &mu
         && !pattern.has_topics()
     {
         for other in others {
-            let first = &first.spec.route.id;
-            let message = format!("`{name}` is {socket}, and route `{first}` already reads it");
-            let help = "add another socket for this route; only `sub` can feed several routes";
-            out.error("E034", other.spec.section.location(), message, help);
+            report!(out, error "E034" at other.spec.section.location(),
+                "`{name}` is {socket}, and route `{}` already reads it", first.spec.route.id;
+                help: "add another socket for this route; only `sub` can feed several routes");
         }
     }
-    let sources = spec
-        .sources
-        .iter()
-        .map(|end| (&end.section, &end.spec, "to"));
-    let sinks = spec
-        .sinks
-        .iter()
-        .map(|end| (&end.section, &end.spec, "from"));
+    let (sources, sinks) = (spec.sources.iter(), spec.sinks.iter());
+    let sources = sources.map(|end| (&end.section, &end.spec, "to"));
+    let sinks = sinks.map(|end| (&end.section, &end.spec, "from"));
     for (section, route, other_end) in sources.chain(sinks) {
         let (other, expected) = (route.section.section(other_end), pattern.weida_pattern());
         if let Some(found) = other.text("pattern").filter(|found| *found != expected) {
-            let message = format!(
-                "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}"
-            );
-            let help = "pair a `sub` socket with `publish`, `pub` with `subscribe`, `pull` with \
-                        `push`, and `push` with `pull`";
-            out.error("E048", name_location(section), message, help);
+            report!(out, error "E048" at name_location(section),
+                "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}";
+                help: "pair a `sub` socket with `publish`, `pub` with `subscribe`, `pull` with \
+                       `push`, and `push` with `pull`");
         }
     }
 }
 
 /// Returns the location of the socket's name in a route end.
 fn name_location(section: &Section) -> Location {
-    let key = ["listener", "broker"]
-        .into_iter()
-        .find(|key| section.has(key));
-    section.value(key.unwrap_or("socket"))
+    let mut keys = ["listener", "broker"].into_iter();
+    section.value(keys.find(|key| section.has(key)).unwrap_or("socket"))
 }
 
 #[cfg(test)]

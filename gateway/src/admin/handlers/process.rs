@@ -132,7 +132,7 @@ pub(in crate::admin) async fn config(Shared(state): Shared<Arc<State>>) -> Json<
         generation: state.reloads().generation(),
         hash: loaded.settings.hash(),
         settings: loaded.settings.all().to_vec(),
-        defaults: defaults(&loaded),
+        defaults: state.config().as_deref().map_or_else(Vec::new, defaults),
     })
 }
 

@@ -103,7 +103,7 @@ pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<State>>) -> Jso
             (Some(from), _) => node_at(from, config.source.address.as_deref()),
             (None, of) => node(
                 "route",
-                of.as_ref().unwrap_or(route.id()).as_str(),
+                of.as_ref().unwrap_or_else(|| route.id()).as_str(),
                 "weida",
                 None,
             ),

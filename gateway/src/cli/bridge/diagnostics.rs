@@ -39,7 +39,7 @@ fn flag(diagnostic: &Diagnostic, plan: &Plan) -> Option<String> {
     let text = plan.to_string();
     let lines: Vec<_> = text.lines().take(diagnostic.line).collect();
     let (line, _) = lines.last()?.split_once(" = ").unwrap_or_default();
-    let tables = lines.iter().filter(|line| line.starts_with('['));
+    let mut tables = lines.iter().filter(|line| line.starts_with('['));
     let side = match tables
         .clone()
         .filter(|table| **table == "[[broker]]")
@@ -57,7 +57,7 @@ fn flag(diagnostic: &Diagnostic, plan: &Plan) -> Option<String> {
             |(field, _)| side.flag(*field),
         ))
     };
-    Some(match (*tables.last()?, line) {
+    Some(match (*tables.next_back()?, line) {
         ("[[route]]", "from") => end(Side::From, plan.brokers.first()?)?,
         ("[[route]]", "to") => end(Side::To, plan.brokers.last()?)?,
         ("[[broker]]", "username") => format!("--{}-user", side.as_str()),

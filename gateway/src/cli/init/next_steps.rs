@@ -62,7 +62,7 @@ pub(super) fn print(project: &Project, code: u8) {
 }
 
 fn print_tests(project: &Project, config: &Config, gateway: &str) {
-    let folder = project.path.parent().unwrap_or(Path::new(""));
+    let folder = project.path.parent().unwrap_or_else(|| Path::new(""));
     let mut tests: Vec<(&Route, TestCommands<'_>)> = Vec::new();
     for route in &project.plan.routes {
         let checked = config

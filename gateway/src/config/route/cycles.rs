@@ -6,9 +6,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use weida_bridge::Space;
 use weida_bridge::adapter::GraphNode;
 use weida_bridge::config::Diagnostics;
+use weida_bridge::{Space, report};
 
 use super::RouteConfig;
 
@@ -40,9 +40,10 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
         }
     }
     for route in routes {
+        let (source, sink) = (&route.source.node, &route.sink.node);
         if links
             .iter()
-            .any(|(from, to)| from.is(&route.sink.node) && to.is(&route.source.node))
+            .any(|(from, to)| from.is(sink) && to.is(source))
         {
             Arc::make_mut(&mut route.spec).is_two_way = true;
         }
@@ -51,41 +52,31 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
 
 /// Reports cycles, and echoes that loop detection could not recognise.
 pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
-    let routes_in_scope = routes.iter().filter(|route| !route.options.allow_cycle);
-    let edges: Vec<Edge<'_>> = routes_in_scope
-        .map(|route| Edge::new(route, routes))
-        .collect();
+    let checked = routes.iter().filter(|route| !route.options.allow_cycle);
+    let edges: Vec<Edge<'_>> = checked.map(|route| Edge::new(route, routes)).collect();
     let mut successors = Vec::new();
     for writer in &edges {
-        let mut readers = edges
-            .iter()
-            .enumerate()
-            .filter(|(_, reader)| writer.may_feed(reader));
+        let mut readers: Vec<usize> = (0..edges.len()).collect();
+        readers.retain(|reader| writer.may_feed(&edges[*reader]));
         if let Some(reason) = writer.route.sink.loop_marks.reason()
-            && let Some((_, reader)) = readers.clone().next()
+            && let Some(reader) = readers.first()
         {
-            let reader = &reader.route.route.id;
-            let message = format!(
-                "messages of this route would come back through route `{reader}`: {reason}"
-            );
-            let help = "give the destination a topic prefix that the other route does not read";
-            out.error("E039", writer.route.section.location(), message, help);
+            let reader = &edges[*reader].route.route.id;
+            report!(out, error "E039" at writer.route.section.location(),
+                "messages of this route would come back through route `{reader}`: {reason}";
+                help: "give the destination a topic prefix that the other route does not read");
         }
-        let certain = readers.by_ref().filter(|(_, reader)| writer.feeds(reader));
-        successors.push(certain.map(|(index, _)| index).collect::<Vec<_>>());
+        readers.retain(|reader| writer.feeds(&edges[*reader]));
+        successors.push(readers);
     }
     for cycle in find_cycles(&successors) {
-        let names = cycle
-            .iter()
-            .chain(&cycle[..1])
-            .map(|index| edges[*index].route.route.id.as_str());
-        let message = format!(
-            "these routes form a cycle: {}",
-            names.collect::<Vec<_>>().join(" -> ")
-        );
-        let help = "change a topic so that the routes do not read each other's messages, or add `allow_cycle = true` to one of them";
+        let name = |index: &usize| edges[*index].route.route.id.as_str();
+        let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(name).collect();
         let last = cycle.iter().max().map_or(0, |index| *index);
-        out.error("E039", edges[last].route.section.location(), message, help);
+        report!(out, error "E039" at edges[last].route.section.location(),
+            "these routes form a cycle: {}", names.join(" -> ");
+            help: "change a topic so that the routes do not read each other's messages, or add \
+                   `allow_cycle = true` to one of them");
     }
 }
 
@@ -125,20 +116,14 @@ impl<'a> Edge<'a> {
         let of = route.dead_letters_of.as_ref();
         let origin = of.and_then(|of| routes.iter().find(|other| other.route.id == *of));
         let origin = origin.unwrap_or(route);
-        let source = &origin.source;
-        let mut reads: Vec<_> = source
-            .filters
-            .iter()
-            .map(|filter| parse_filter(filter, source.syntax))
-            .collect();
+        let parse = |filter: &String| parse_filter(filter, origin.source.syntax);
+        let mut reads: Vec<_> = origin.source.filters.iter().map(parse).collect();
         if reads.is_empty() {
             reads.push(vec![Level::Rest]);
         }
         let template = route.sink.template.as_deref().unwrap_or("{topic}");
-        let writes = reads
-            .iter()
-            .map(|read| render(template, read, route.sink.syntax))
-            .collect();
+        let write = |read: &TopicPattern| render(template, read, route.sink.syntax);
+        let writes = reads.iter().map(write).collect();
         Self {
             route,
             origin,
@@ -153,7 +138,7 @@ impl<'a> Edge<'a> {
         self.route.sink.node.is(&reader.origin.source.node) && self.writes.iter().any(is_read)
     }
 
-    /// Returns whether a cycle through this step is an error, given that it [may exist](Self::may_feed).
+    /// Returns whether a cycle through a step that [may exist](Self::may_feed) is an error.
     fn feeds(&self, reader: &Self) -> bool {
         let (sink, source) = (&self.route.sink, &reader.origin.source);
         if !matches!(sink.node, GraphNode::Broker(_)) {
@@ -163,15 +148,13 @@ impl<'a> Edge<'a> {
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
         let is_fixed = self.route.route.topic.is_static() || sink.fixed_destination;
         let is_by_name = sink.namespace.as_deref() == Some("");
-        subscriptions
-            .into_iter()
-            .flat_map(|found| found.filters)
-            .any(|filter| {
-                let read = parse_filter(&filter, source.syntax);
-                // A topic that happens to be the name of a queue is no cycle of the configuration.
-                (is_fixed || !is_by_name)
-                    && self.writes.iter().any(|written| intersect(written, &read))
-            })
+        let is_written = |filter: &String| {
+            let read = parse_filter(filter, source.syntax);
+            self.writes.iter().any(|written| intersect(written, &read))
+        };
+        // A topic that happens to be the name of a queue is no cycle of the configuration.
+        (is_fixed || !is_by_name)
+            && subscriptions.is_some_and(|found| found.filters.iter().any(is_written))
     }
 }
 

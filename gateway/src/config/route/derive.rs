@@ -4,19 +4,19 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use weida_bridge::adapter::{
-    AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, RouteSpec, SinkCaps,
-    SourceCaps,
+    AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, RouteSpec, SourceCaps,
 };
 use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
 use weida_bridge::reserved::{Toward, is_reserved};
-use weida_bridge::{DeliveryClass, Level, Route, RouteId, Space, Template, TopicMapping, WEIDA};
+use weida_bridge::{Level, Route, RouteId, Space, Template, TopicMapping, WEIDA, report};
 
-use super::guarantee::Guarantee;
+use super::guarantee::RouteDraft;
 use super::{
     Buffer, Condition, DEAD_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo, RouteConfig,
     RouteOptions, Scope, ends,
 };
+use crate::config::names::unique_name;
 
 /// Reads the routes of one configuration.
 pub(super) struct Loader<'a> {
@@ -25,24 +25,10 @@ pub(super) struct Loader<'a> {
     names: HashSet<String>,
 }
 
-/// A route whose ends have been checked.
-struct Parts {
-    name: String,
-    section: Section,
-    options: RouteOptions,
-    is_request: bool,
-    from: Option<AnyEnd>,
-    source: SourceCaps,
-    to: AnyEnd,
-    sink: SinkCaps,
-}
-
 impl<'a> Loader<'a> {
     pub(super) fn new(scope: Scope<'a>) -> Self {
-        let listeners = scope
-            .instances
-            .iter()
-            .filter(|instance| instance.listener().is_some());
+        let instances = scope.instances.iter();
+        let listeners = instances.filter(|instance| instance.listener().is_some());
         let listeners = listeners.map(|listener| ListenerAddresses {
             name: Arc::clone(&listener.name),
             protocol: listener.adapter.protocol,
@@ -55,16 +41,12 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn end_scope<'b>(
-        &'b self,
-        route: &'b str,
-        is_request: bool,
-        source: Option<&'b SourceCaps>,
-    ) -> EndScope<'b> {
+    /// Returns the scope of an end of a one-way route whose source is unknown.
+    fn end_scope<'b>(&'b self, route: &'b str) -> EndScope<'b> {
         EndScope {
             route,
-            is_request,
-            source,
+            is_request: false,
+            source: None,
             listeners: &self.listeners,
             settings: self.scope.settings,
         }
@@ -80,79 +62,66 @@ impl<'a> Loader<'a> {
             // All of its keys have moved to `headers`.
             section = section.without(&["set"]);
         }
-        let name = crate::config::unique_name(&section, "route", &mut self.names, out);
+        let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
         reader.skip(&["name", "from", "to"]);
         let options: RouteOptions = reader.read(out).unwrap_or_default();
         reader.finish(out);
         check_options(&options, &section, out);
-        let from = ends::read(self.scope, &section, "from", End::Source, out);
+        let mut from = ends::read(self.scope, &section, "from", End::Source, out);
         let to = ends::read(self.scope, &section, "to", End::Sink, out);
 
         // Each end is checked even if the other is missing, so that all errors appear at once.
-        let (instances, label) = (self.scope.instances, name.as_deref().unwrap_or("route"));
-        let exchange = |end: &Option<AnyEnd>| {
-            let scope = self.end_scope(label, false, None);
-            end.as_ref()
-                .map_or(Exchange::Either, |end| end.exchange(instances, scope))
-        };
-        let (sends, accepts) = (exchange(&from), exchange(&to));
+        let instances = self.scope.instances;
+        let mut scope = self.end_scope(name.as_deref().unwrap_or("route"));
+        let exchange = |end: &AnyEnd| end.exchange(instances, scope);
+        let sends = from.as_ref().map_or(Exchange::Either, exchange);
+        let accepts = to.as_ref().map_or(Exchange::Either, exchange);
         let is_request = sends == Exchange::Request || accepts == Exchange::Request;
         let for_end = |exchange| is_request && exchange != Exchange::OneWay;
-        let from = from.map(|mut from| {
-            let source =
-                from.source_caps(instances, self.end_scope(label, for_end(sends), None), out);
-            (from, source)
-        });
-        let scope = self.end_scope(
-            label,
-            for_end(accepts),
-            from.as_ref().map(|(_, source)| source),
-        );
+        scope.is_request = for_end(sends);
+        let source = from
+            .as_mut()
+            .map(|end| end.source_caps(instances, scope, out));
+        (scope.is_request, scope.source) = (for_end(accepts), source.as_ref());
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
-        let (from, source) = from?;
+        let (from, source) = from.zip(source)?;
         if from.adapter == to.adapter
             && let Some(key) = to.adapter.end_key
         {
-            let message =
-                format!("both ends are {key} peers, which can connect to each other directly");
-            out.error("E031", section.key("to"), message, "remove the route");
+            report!(out, error "E031" at section.key("to"),
+                "both ends are {key} peers, which can connect to each other directly";
+                help: "remove the route");
             return None;
         }
         if for_end(sends) != for_end(accepts) {
-            let (message, help) = match sends {
-                Exchange::Request => (
-                    "the source sends requests, but the destination does not reply",
-                    "choose a destination that replies, or a source of one-way messages",
-                ),
-                Exchange::OneWay | Exchange::Either if to.section.has("reply") => (
-                    "the destination expects requests, but the source sends one-way messages",
-                    "remove `reply` from `to`",
-                ),
-                Exchange::OneWay | Exchange::Either => (
-                    "the destination expects requests, but the source sends one-way messages",
-                    "choose a source of requests, or a destination for one-way messages",
-                ),
+            let message = match sends {
+                Exchange::Request => {
+                    "the source sends requests, but the destination does not reply"
+                }
+                _ => "the destination expects requests, but the source sends one-way messages",
+            };
+            let help = match sends {
+                Exchange::Request => {
+                    "choose a destination that replies, or a source of one-way messages"
+                }
+                _ if to.section.has("reply") => "remove `reply` from `to`",
+                _ => "choose a source of requests, or a destination for one-way messages",
             };
             out.error("E048", section.key("to"), message, help);
             return None;
         }
-        let from = Some(from);
-        self.finish(
-            Parts {
-                name: name?,
-                section,
-                options,
-                is_request,
-                from,
-                source,
-                to,
-                sink,
-            },
-            None,
-            out,
-        )
+        let draft = RouteDraft {
+            section,
+            options,
+            is_request,
+            from: Some(from),
+            source,
+            to,
+            sink,
+        };
+        self.finish(&name?, draft, None, out)
     }
 
     /// Builds the route that carries the dead letters of `route`, if they go to a destination.
@@ -164,19 +133,12 @@ impl<'a> Loader<'a> {
         if route.dead_letter_to != DeadLetterTo::Route {
             return None;
         }
-        let (name, section) = (
-            format!("{}{DEAD_SUFFIX}", route.route.id),
-            route.section.section("dead_letter"),
-        );
+        let name = format!("{}{DEAD_SUFFIX}", route.route.id);
+        let section = route.section.section("dead_letter");
         if !self.names.insert(name.clone()) {
-            let message =
-                format!("the route for these dead letters is named `{name}`, like another route");
-            out.error(
-                "E010",
-                section.key("to"),
-                message,
-                format!("rename the route `{name}`"),
-            );
+            report!(out, error "E010" at section.key("to"),
+                "the route for these dead letters is named `{name}`, like another route";
+                help: "rename the route `{name}`");
             return None;
         }
         let source = SourceCaps {
@@ -185,15 +147,16 @@ impl<'a> Loader<'a> {
             ..SourceCaps::new(&WEIDA)
         };
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;
-        let scope = self.end_scope(&name, false, Some(&source));
+        let mut scope = self.end_scope(&name);
+        scope.source = Some(&source);
         let expects_requests = to.exchange(self.scope.instances, scope) == Exchange::Request;
         let sink = to.sink_caps(self.scope.instances, scope, out);
         let unconfirmed = (sink.confirms < Level::Receipt).then_some(sink.max_ack.1);
         let problem = expects_requests.then_some("it expects requests");
         if let Some(reason) = problem.or_else(|| sink.reliable.reason()).or(unconfirmed) {
-            let message = format!("dead letters could be lost at this destination: {reason}");
-            let help = "choose a destination that confirms messages, or write `to = \"store\"`";
-            out.error("E038", section.key("to"), message, help);
+            report!(out, error "E038" at section.key("to"),
+                "dead letters could be lost at this destination: {reason}";
+                help: "choose a destination that confirms messages, or write `to = \"store\"`");
             return None;
         }
         let options = RouteOptions {
@@ -212,8 +175,7 @@ impl<'a> Loader<'a> {
             cross_tenant: route.options.cross_tenant,
             ..RouteOptions::default()
         };
-        let parts = Parts {
-            name,
+        let draft = RouteDraft {
             section,
             options,
             is_request: false,
@@ -222,44 +184,29 @@ impl<'a> Loader<'a> {
             to,
             sink,
         };
-        self.finish(parts, Some(route.route.id.clone()), out)
+        self.finish(&name, draft, Some(route.route.id.clone()), out)
     }
 
     fn finish(
         &self,
-        parts: Parts,
+        name: &str,
+        draft: RouteDraft,
         dead_letters_of: Option<RouteId>,
         out: &mut Diagnostics,
     ) -> Option<RouteConfig> {
-        let tenant = self.tenant(&parts, out);
-        let Parts {
-            name,
-            section,
-            options,
-            is_request,
-            from,
-            source,
-            to,
-            sink,
-        } = parts;
-        let settings = self.scope.settings;
-        let guarantee = Guarantee {
-            source: &source,
-            sink: &sink,
-            is_request,
-            options: &options,
-            section: &section,
-        };
-        guarantee.check(settings.store_is_durable, out);
+        let tenant = self.tenant(&draft, out);
+        let (section, options, to) = (&draft.section, &draft.options, &draft.to);
+        let (source, sink, settings) = (&draft.source, &draft.sink, self.scope.settings);
+        draft.check(settings.store_is_durable, out);
         if options.topic_mapping != TopicMapping::default()
             && (source.syntax.separator() == '/') == (sink.syntax.separator() == '/')
         {
-            let message =
+            report!(out, error "E031" at section.key("topic_mapping"),
                 "`topic_mapping` applies only if exactly one end separates topic levels with `/`";
-            out.error("E031", section.key("topic_mapping"), message, "remove it");
+                help: "remove it");
         }
         let mut template = |text: &str, syntax, location| {
-            parse_template(text, syntax, &source, tenant.as_deref(), location, out)
+            parse_template(text, syntax, source, tenant.as_deref(), location, out)
         };
         let ordering_key = options.ordering_key.as_ref();
         let ordering_key =
@@ -267,14 +214,14 @@ impl<'a> Loader<'a> {
         let text = sink.template.as_deref().unwrap_or("{topic}");
         let topic = template(text, sink.syntax, to.section.value(sink.template_key))?;
 
-        let delivery = guarantee.delivery();
-        let dead_letter_to = guarantee.dead_letter_to();
+        let target = to.section.without(&["broker", "listener", "socket"]);
+        let dead_letter_to = draft.dead_letter_to();
         let spec = RouteSpec {
             route: Route {
-                id: RouteId::new(&name),
-                is_request,
-                delivery,
-                ack_on: guarantee.ack_on(),
+                id: RouteId::new(name),
+                is_request: draft.is_request,
+                delivery: draft.delivery(),
+                ack_on: draft.ack_on(),
                 source_syntax: source.syntax,
                 filters: source.filters.clone(),
                 topic,
@@ -285,21 +232,15 @@ impl<'a> Loader<'a> {
                 max_message_bytes: options
                     .max_message_bytes
                     .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get),
-                timeout: guarantee.timeout(),
-                loss: guarantee.losses(),
+                timeout: draft.timeout(),
+                loss: draft.losses(),
             },
-            destination: format!(
-                "{} {}",
-                to.instance,
-                to.section
-                    .without(&["broker", "listener", "socket"])
-                    .to_json()
-            ),
-            accepts_loss: options.delivery == Some(DeliveryClass::AtMostOnce),
+            destination: format!("{} {}", to.instance, target.to_json()),
+            accepts_loss: draft.accepts_loss(),
             sets_max_message_bytes: options.max_message_bytes.is_some(),
             sets_on_unroutable: options.on_unroutable.is_some(),
-            on_unroutable: guarantee.on_unroutable(),
-            overflow: guarantee.overflow(),
+            on_unroutable: draft.on_unroutable(),
+            overflow: draft.overflow(),
             dead_letter: match dead_letter_to {
                 DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
                 DeadLetterTo::Stop => DeadLetterTarget::Stop,
@@ -322,36 +263,34 @@ impl<'a> Loader<'a> {
         };
         Some(RouteConfig {
             spec: Arc::new(spec),
-            delivery_limit: guarantee.limit(),
+            delivery_limit: draft.limit(options.idempotent),
             dead_letter_bounds: DeadLetterBounds::new(
                 &options.dead_letter,
                 source.dead_letter_overflow,
             ),
-            from,
+            from: draft.from,
             dead_letters_of,
-            to,
-            options,
+            to: draft.to,
+            options: draft.options,
             dead_letter_to,
             ordering_key,
         })
     }
 
     /// Returns the route's own tenant, or else that of its listeners.
-    fn tenant(&self, parts: &Parts, out: &mut Diagnostics) -> Option<Arc<str>> {
+    fn tenant(&self, draft: &RouteDraft, out: &mut Diagnostics) -> Option<Arc<str>> {
         let of_end = |end: &AnyEnd| {
             let mut instances = self.scope.instances.iter();
-            let instance = instances.find(|instance| {
-                instance.adapter == end.adapter && instance.name == end.instance
-            })?;
-            instance.listener()?.tenant.as_deref()
+            let own = instances.find(|own| own.adapter == end.adapter && own.name == end.instance);
+            own?.listener()?.tenant.as_deref()
         };
-        let ends = parts.from.iter().chain([&parts.to]).filter_map(of_end);
-        let mut tenants = parts.options.tenant.as_deref().into_iter().chain(ends);
+        let ends = draft.from.iter().chain([&draft.to]).filter_map(of_end);
+        let mut tenants = draft.options.tenant.as_deref().into_iter().chain(ends);
         let first = tenants.next()?;
-        if let Some(other) = tenants.find(|other| *other != first && !parts.options.cross_tenant) {
-            let message = format!("this route connects the tenants `{first}` and `{other}`");
-            let help = "add `cross_tenant = true` to the route if that is intended";
-            out.error("E049", parts.section.location(), message, help);
+        if let Some(other) = tenants.find(|other| *other != first && !draft.options.cross_tenant) {
+            report!(out, error "E049" at draft.section.location(),
+                "this route connects the tenants `{first}` and `{other}`";
+                help: "add `cross_tenant = true` to the route if that is intended");
         }
         Some(first.into())
     }
@@ -362,43 +301,31 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
     if let (Some(attempt), Some(total)) = (options.attempt_timeout, options.timeout)
         && attempt.get() > total.get()
     {
-        let message = "`attempt_timeout` is longer than `timeout`";
-        out.error(
-            "E041",
-            section.value("attempt_timeout"),
-            message,
-            "remove `attempt_timeout`, or raise `timeout`",
-        );
+        report!(out, error "E041" at section.value("attempt_timeout"),
+            "`attempt_timeout` is longer than `timeout`";
+            help: "remove `attempt_timeout`, or raise `timeout`");
     }
     if options.retry.backoff_min.get() > options.retry.backoff_max.get() {
-        let message = "`backoff_min` is longer than `backoff_max`";
-        let help = "set both, with `backoff_min` as the shorter one";
-        out.error("E041", section.value("retry.backoff_min"), message, help);
+        report!(out, error "E041" at section.value("retry.backoff_min"),
+            "`backoff_min` is longer than `backoff_max`";
+            help: "set both, with `backoff_min` as the shorter one");
     }
     if options.ordering == Ordering::Total && options.ordering_key.is_some() {
-        let message = "`ordering_key` has no effect with `ordering = \"total\"`";
-        out.error(
-            "E031",
-            section.key("ordering_key"),
-            message,
-            "remove it, or write `ordering = \"per-key\"`",
-        );
+        report!(out, error "E031" at section.key("ordering_key"),
+            "`ordering_key` has no effect with `ordering = \"total\"`";
+            help: "remove it, or write `ordering = \"per-key\"`");
     }
     for (condition, table) in options.conditions.iter().zip(section.sections("where")) {
         if *condition == Condition::default() && table.keys().next().is_none() {
-            let help = "add `content_type` or `max_payload`, or remove the condition";
-            out.error("E009", table.location(), "this condition is empty", help);
+            report!(out, error "E009" at table.location(), "this condition is empty";
+                help: "add `content_type` or `max_payload`, or remove the condition");
         }
     }
-    for name in options
-        .headers
-        .set
-        .keys()
-        .filter(|name| is_reserved(name, Toward::Weida))
-    {
-        let message = format!("the header name {name:?} is reserved for the gateway or a protocol");
-        let help = format!("choose another name, such as \"app-{name}\"");
-        out.error("E011", section.key("headers.set"), message, help);
+    let headers = options.headers.set.keys();
+    for name in headers.filter(|name| is_reserved(name, Toward::Weida)) {
+        report!(out, error "E011" at section.key("headers.set"),
+            "the header name {name:?} is reserved for the gateway or a protocol";
+            help: "choose another name, such as \"app-{name}\"");
     }
 }
 
@@ -424,9 +351,8 @@ fn parse_template(
             false => source.filters.iter().find_map(check),
         }
     };
-    let has_wildcard = text
-        .split(syntax.separator())
-        .any(|level| syntax.wildcards().contains(&Some(level)));
+    let mut levels = text.split(syntax.separator());
+    let has_wildcard = levels.any(|level| syntax.wildcards().contains(&Some(level)));
     let (problem, help) = match Template::parse(&expanded, syntax) {
         _ if text.is_empty() => (
             "it is empty".to_owned(),
@@ -434,11 +360,13 @@ fn parse_template(
         ),
         Err(error) if has_wildcard => (
             error.to_string(),
-            "a destination has no wildcards; remove the key to keep the source's topic, or use `{topic}` for it",
+            "a destination has no wildcards; remove the key to keep the source's topic, or use \
+             `{topic}` for it",
         ),
         Err(error) => (
             error.to_string(),
-            "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}` and `{meta.NAME}`",
+            "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}` and \
+             `{meta.NAME}`",
         ),
         Ok(template) if template.uses_tenant() => (
             "the route has no tenant".to_owned(),
@@ -452,15 +380,12 @@ fn parse_template(
             None => return Some(template),
             Some(error) => (
                 error.to_string(),
-                "use `{topic}` for the whole topic; `{1}` needs a single-level wildcard in every source filter, and `{rest}` a final multi-level one",
+                "use `{topic}` for the whole topic; `{1}` needs a single-level wildcard in every \
+                 source filter, and `{rest}` a final multi-level one",
             ),
         },
     };
-    out.error(
-        "E036",
-        location,
-        format!("cannot use the template {text:?}: {problem}"),
-        help,
-    );
+    let message = format!("cannot use the template {text:?}: {problem}");
+    out.error("E036", location, message, help);
     None
 }

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use weida_bridge::adapter::{AnyAdapter, AnyEnd, RoleKind};
+use weida_bridge::adapter::{AnyAdapter, AnyEnd, AnyInstance, RoleKind};
 use weida_bridge::config::{Diagnostics, Section, legacy, nearest};
 use weida_bridge::engine::End;
+use weida_bridge::report;
 
 use super::{EndTarget, Scope};
 use crate::config::instances::are_complete;
+use crate::config::names::names;
+
+const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
 
 /// Reads the table `key` of `route`. Returns `None` without a diagnostic if the broker or listener
 /// that it names has errors of its own.
@@ -27,15 +31,11 @@ pub(super) fn read(
             .text(key)
             .filter(|name| !roles(scope, name).is_empty());
         let help = format!("write `{key} = {{ {} }}`", example(scope, name, end));
-        match route.has(key) {
-            true => out.error(
-                "E005",
-                route.value(key),
-                format!("`{key}` must be a table"),
-                help,
-            ),
-            false => out.error("E009", route.key(key), format!("`{key}` is missing"), help),
-        }
+        let (code, location, problem) = match route.has(key) {
+            true => ("E005", route.value(key), "must be a table"),
+            false => ("E009", route.key(key), "is missing"),
+        };
+        out.error(code, location, format!("`{key}` {problem}"), help);
         return None;
     }
     let section = legacy::upgrade(&route.section(key), table, None, out);
@@ -59,129 +59,78 @@ fn find_adapter(
     let key = match keys.filter(|key| section.has(key)).collect::<Vec<_>>()[..] {
         [key] => key,
         [] => {
-            let misspelled = section
-                .keys()
-                .find_map(|key| Some((key, nearest(key, ["broker", "listener"])?)));
-            match misspelled {
-                Some((key, meant)) => {
-                    let help = format!("did you mean `{meant}`?");
-                    out.error(
-                        "E003",
-                        section.key(key),
-                        format!("unknown key `{key}`"),
-                        help,
-                    );
-                }
-                None => {
-                    let help = format!("add `{}`", example(scope, None, end));
-                    out.error(
-                        "E031",
-                        section.location(),
-                        "this end names no broker or listener",
-                        help,
-                    );
-                }
+            let misspelled = |key| Some((key, nearest(key, ["broker", "listener"])?));
+            if let Some((key, meant)) = section.keys().find_map(misspelled) {
+                report!(out, error "E003" at section.key(key),
+                    "unknown key `{key}`"; help: "did you mean `{meant}`?");
+            } else {
+                report!(out, error "E031" at section.location(),
+                    "this end names no broker or listener";
+                    help: "add `{}`", example(scope, None, end));
             }
             return None;
         }
         [first, second, ..] => {
-            let message = format!("a route end cannot have both `{first}` and `{second}`");
-            out.error(
-                "E031",
-                section.key(second),
-                message,
-                format!("remove `{second}`"),
-            );
+            report!(out, error "E031" at section.key(second),
+                "a route end cannot have both `{first}` and `{second}`"; help: "remove `{second}`");
             return None;
         }
     };
-    if let Some(adapter) = scope
-        .adapters
-        .iter()
-        .find(|adapter| adapter.end_key == Some(key))
-    {
+    let adapters = || scope.adapters.iter();
+    if let Some(adapter) = adapters().find(|adapter| adapter.end_key == Some(key)) {
         let is_complete = are_complete(adapter, scope.instances, scope.root, scope.adapters);
         return is_complete.then(|| (adapter.clone(), "".into()));
     }
     let Some(name) = section.text(key) else {
-        let help = format!("write `{}`", example(scope, None, end));
-        out.error(
-            "E005",
-            section.value(key),
-            format!("`{key}` must be a name in quotes"),
-            help,
-        );
+        report!(out, error "E005" at section.value(key),
+            "`{key}` must be a name in quotes"; help: "write `{}`", example(scope, None, end));
         return None;
     };
-    let fits = |role: RoleKind| key == "socket" || key == role.as_str();
-    let mut named = scope
-        .instances
-        .iter()
-        .filter(|instance| *instance.name == *name && fits(instance.adapter.role));
+    let mut named: Vec<&AnyInstance> = scope.instances.iter().collect();
+    named.retain(|instance| *instance.name == *name && fits(key, instance.adapter.role));
     // If both roles have the name, the listener's protocol may not be the one with sockets.
-    let has_sockets = |adapter: &AnyAdapter| {
-        let same_protocol = scope
-            .adapters
-            .iter()
-            .filter(|other| other.protocol == adapter.protocol);
+    let mut with_sockets = named.iter().filter(|AnyInstance { adapter, .. }| {
+        let same_protocol = adapters().filter(|other| other.protocol == adapter.protocol);
         !adapter.shared && same_protocol.count() > 1
-    };
-    let preferred = named
-        .clone()
-        .find(|instance| has_sockets(&instance.adapter));
-    let mut candidates = named
-        .clone()
-        .filter(|instance| has_sockets(&instance.adapter));
-    if candidates.nth(1).is_some() {
-        let message = format!("both a listener and a broker are named `{name}`");
-        let help = format!("write `listener = {name:?}` or `broker = {name:?}`");
-        out.error("E010", section.value(key), message, help);
+    });
+    let preferred = with_sockets.next();
+    if with_sockets.next().is_some() {
+        report!(out, error "E010" at section.value(key),
+            "both a listener and a broker are named `{name}`";
+            help: "write `listener = {name:?}` or `broker = {name:?}`");
         return None;
     }
-    if let Some(instance) = preferred.or_else(|| named.next()) {
+    if let Some(instance) = preferred.or_else(|| named.first()) {
         if let Some(own_key) = instance.adapter.end_key {
-            let message = format!("a route does not name the {own_key} listener `{name}`");
-            let help = format!(
-                "replace `{key} = {name:?}` with the path to serve: `{own_key} = \"/events\"`"
-            );
-            out.error("E031", section.value(key), message, help);
+            report!(out, error "E031" at section.value(key),
+                "a route does not name the {own_key} listener `{name}`";
+                help: "replace `{key} = {name:?}` with the path to serve: `{own_key} = \
+                       \"/events\"`");
             return None;
         }
         return Some((instance.adapter.clone(), Arc::clone(&instance.name)));
     }
     match roles(scope, name)[..] {
         [] => report_unknown(scope, section, key, name, out),
-        [role] if !fits(role) => {
+        [role] if !fits(key, role) => {
             let role = role.as_str();
-            let help = format!("write `{role} = {name:?}`");
-            out.error(
-                "E030",
-                section.key(key),
-                format!("`{name}` is a {role}, not a {key}"),
-                help,
-            );
+            report!(out, error "E030" at section.key(key),
+                "`{name}` is a {role}, not a {key}"; help: "write `{role} = {name:?}`");
         }
         _ => {}
     }
     None
 }
 
-/// Returns the names of all tables of one role, including those with errors.
-fn names(scope: Scope<'_>, role: RoleKind) -> Vec<String> {
-    let tables = scope.root.sections(role.as_str());
-    tables
-        .iter()
-        .filter_map(|table| table.text("name"))
-        .map(str::to_owned)
-        .collect()
+/// Returns whether `key` can name a table of this role.
+fn fits(key: &str, role: RoleKind) -> bool {
+    key == "socket" || key == role.as_str()
 }
 
-/// Returns the roles of the tables with this name.
+/// Returns the roles of the tables with this name, including those with errors.
 fn roles(scope: Scope<'_>, name: &str) -> Vec<RoleKind> {
-    let roles = [RoleKind::Broker, RoleKind::Listener].into_iter();
-    roles
-        .filter(|role| names(scope, *role).iter().any(|known| known == name))
-        .collect()
+    let has_name = |role: &RoleKind| names(scope.root, role.as_str()).contains(&name.to_owned());
+    ROLES.into_iter().filter(has_name).collect()
 }
 
 fn report_unknown(
@@ -191,9 +140,9 @@ fn report_unknown(
     name: &str,
     out: &mut Diagnostics,
 ) {
-    let roles = [RoleKind::Broker, RoleKind::Listener].into_iter();
-    let roles = roles.filter(|role| key == "socket" || key == role.as_str());
-    let known: Vec<String> = roles.flat_map(|role| names(scope, role)).collect();
+    let roles = ROLES.into_iter().filter(|role| fits(key, *role));
+    let known = roles.flat_map(|role| names(scope.root, role.as_str()));
+    let known: Vec<String> = known.collect();
     let table = if key == "listener" { key } else { "broker" };
     let add = match name.contains("://") {
         true => {
@@ -207,12 +156,8 @@ fn report_unknown(
         None => format!("use one of `{}`, or {add}", known.join("`, `")),
     };
     let name = weida_bridge::config::mask_urls(name);
-    out.error(
-        "E030",
-        section.value(key),
-        format!("there is no {key} `{name}`"),
-        help,
-    );
+    let message = format!("there is no {key} `{name}`");
+    out.error("E030", section.value(key), message, help);
 }
 
 /// Returns a key that names an existing table: `name`, or else one that suits the end.

@@ -3,94 +3,98 @@
 
 use std::time::Duration;
 
-use weida_bridge::adapter::{NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
+use weida_bridge::adapter::{AnyEnd, NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{Ordering, Overflow, Unroutable};
-use weida_bridge::{AckOn, DeliveryClass, Level, NamedLoss};
+use weida_bridge::{AckOn, DeliveryClass, Level, NamedLoss, report};
 
 use super::{DeadLetterTo, RouteOptions};
 
-/// A route's ends and keys.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Guarantee<'a> {
-    pub(super) source: &'a SourceCaps,
-    pub(super) sink: &'a SinkCaps,
+/// A route whose ends have been checked, but whose defaults have not been derived.
+pub(super) struct RouteDraft {
+    pub(super) section: Section,
+    pub(super) options: RouteOptions,
     pub(super) is_request: bool,
-    pub(super) options: &'a RouteOptions,
-    pub(super) section: &'a Section,
+    pub(super) from: Option<AnyEnd>,
+    pub(super) source: SourceCaps,
+    pub(super) to: AnyEnd,
+    pub(super) sink: SinkCaps,
 }
 
-impl Guarantee<'_> {
-    /// Returns why the route cannot be at-least-once.
-    pub(super) fn limit(self) -> Option<&'static str> {
-        let may_repeat = self.is_request && !self.options.idempotent;
+impl RouteDraft {
+    /// Returns why the route cannot be at-least-once with this value of `idempotent`.
+    pub(super) fn limit(&self, idempotent: bool) -> Option<&'static str> {
+        let may_repeat = self.is_request && !idempotent;
         (self.source.acks.reason())
             .or_else(|| self.sink.reliable.reason())
             .or_else(|| may_repeat.then_some("a retried request may be executed twice"))
             .or_else(|| self.source.redelivers.reason())
     }
 
-    pub(super) fn accepts_loss(self) -> bool {
+    pub(super) fn accepts_loss(&self) -> bool {
         self.options.delivery == Some(DeliveryClass::AtMostOnce)
     }
 
-    pub(super) fn delivery(self) -> DeliveryClass {
-        self.options.delivery.unwrap_or_else(|| match self.limit() {
-            Some(_) => DeliveryClass::AtMostOnce,
-            None => DeliveryClass::AtLeastOnce,
-        })
+    pub(super) fn delivery(&self) -> DeliveryClass {
+        match (self.options.delivery, self.limit(self.options.idempotent)) {
+            (Some(configured), _) => configured,
+            (None, Some(_)) => DeliveryClass::AtMostOnce,
+            (None, None) => DeliveryClass::AtLeastOnce,
+        }
     }
 
-    fn is_reliable(self) -> bool {
+    fn is_reliable(&self) -> bool {
         self.delivery() == DeliveryClass::AtLeastOnce
     }
 
-    fn is_fan_out(self) -> bool {
+    fn is_fan_out(&self) -> bool {
         self.source.fan_out || self.sink.fan_out
     }
 
     /// Returns whether the source waits for the reply itself.
-    fn waits_for_reply(self) -> bool {
+    fn waits_for_reply(&self) -> bool {
         self.is_request && !self.sink.ack_only && !self.sink.acks_before_reply
     }
 
-    fn cannot_wait(self) -> bool {
+    fn cannot_wait(&self) -> bool {
         !self.is_request && !self.source.backpressure
     }
 
-    fn spills(self) -> bool {
+    fn spills(&self) -> bool {
         self.options.overflow == Some(Overflow::Spill)
     }
 
     /// Returns why the route's messages cannot wait on disk.
-    fn spool_limit(self) -> Option<&'static str> {
-        let request = self
-            .is_request
-            .then_some("a requester does not wait for the spool");
-        request.or_else(|| self.sink.spool.reason())
+    fn spool_limit(&self) -> Option<&'static str> {
+        match self.is_request {
+            true => Some("a requester does not wait for the spool"),
+            false => self.sink.spool.reason(),
+        }
     }
 
-    pub(super) fn ack_on(self) -> AckOn {
-        let is_ordered = self.options.ordering != Ordering::None;
-        match self.options.ack_on {
-            Some(level) => level,
-            None if self.waits_for_reply() => AckOn::Reply,
-            None if self.is_fan_out() => AckOn::Sent,
-            // A weida peer may read concurrent transfers in any order, so ordering needs its reports.
-            None if self.sink.peer_reports
-                && !self.is_request
-                && (!self.accepts_loss() || is_ordered) =>
-            {
-                AckOn::Accepted
-            }
-            None if self.is_request && self.source.slow_peers => AckOn::Sent,
-            None if self.accepts_loss() || self.sink.confirms < Level::Receipt => AckOn::Sent,
-            None => AckOn::Receipt,
+    pub(super) fn ack_on(&self) -> AckOn {
+        self.options.ack_on.unwrap_or_else(|| self.default_ack_on())
+    }
+
+    fn default_ack_on(&self) -> AckOn {
+        // A peer may read concurrent transfers in any order, so ordering needs its reports.
+        let needs_reports = !self.accepts_loss() || self.options.ordering != Ordering::None;
+        let is_unconfirmed = self.accepts_loss() || self.sink.confirms < Level::Receipt;
+        if self.waits_for_reply() {
+            AckOn::Reply
+        } else if self.is_fan_out() || self.is_request && self.source.slow_peers {
+            AckOn::Sent
+        } else if self.sink.peer_reports && !self.is_request && needs_reports {
+            AckOn::Accepted
+        } else if is_unconfirmed {
+            AckOn::Sent
+        } else {
+            AckOn::Receipt
         }
     }
 
     /// Returns `timeout`. A one-way message expires by default only if the operator accepts loss.
-    pub(super) fn timeout(self) -> Option<Duration> {
+    pub(super) fn timeout(&self) -> Option<Duration> {
         let default = match self.source.slow_peers || self.sink.slow_peers {
             true => self.is_request.then_some(30),
             false => (self.is_request || self.accepts_loss()).then_some(10),
@@ -99,16 +103,15 @@ impl Guarantee<'_> {
         configured.or_else(|| default.map(Duration::from_secs))
     }
 
-    pub(super) fn overflow(self) -> Overflow {
-        self.options
-            .overflow
-            .unwrap_or_else(|| match self.cannot_wait() {
-                true => Overflow::DropNewest,
-                false => Overflow::Block,
-            })
+    pub(super) fn overflow(&self) -> Overflow {
+        match self.options.overflow {
+            Some(configured) => configured,
+            None if self.cannot_wait() => Overflow::DropNewest,
+            None => Overflow::Block,
+        }
     }
 
-    pub(super) fn on_unroutable(self) -> Unroutable {
+    pub(super) fn on_unroutable(&self) -> Unroutable {
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
             // The requester learns at once that there is no responder.
@@ -119,8 +122,8 @@ impl Guarantee<'_> {
         }
     }
 
-    pub(super) fn dead_letter_to(self) -> DeadLetterTo {
-        // Such a source deletes what the route acknowledges, even if the destination is at-most-once.
+    pub(super) fn dead_letter_to(&self) -> DeadLetterTo {
+        // Such a source deletes what the route acknowledges, even toward an at-most-once sink.
         let source_relies =
             !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
         let is_wanted = self.options.on_unroutable == Some(Unroutable::DeadLetter);
@@ -134,42 +137,30 @@ impl Guarantee<'_> {
     }
 
     /// Lists what the route can lose because of its configuration.
-    pub(super) fn losses(self) -> Vec<NamedLoss> {
+    pub(super) fn losses(&self) -> Vec<NamedLoss> {
         let mut losses = Vec::new();
-        let mut add = |applies: bool, name, detail| {
-            losses.extend(applies.then(|| NamedLoss::new(name, detail)))
-        };
-        add(
-            self.source.fan_out,
-            "fan-out",
-            "messages published during a disconnect are missed",
-        );
-        add(
-            self.sink.fan_out,
-            "fan-out",
-            "a subscriber that is disconnected or slow misses messages",
-        );
-        add(
-            !self.is_fan_out() && !self.is_reliable(),
-            "at-most-once",
-            "a message that may have arrived is not sent again",
-        );
-        add(
-            self.sink.peer_reports && !self.is_request && self.ack_on() == AckOn::Receipt,
-            "N3",
-            "a receipt only shows that the peer's transport has the bytes",
-        );
-        let overflow = self.overflow();
-        add(
-            overflow == Overflow::DropNewest,
-            "drop-newest",
-            "a full route drops new messages",
-        );
-        add(
-            overflow == Overflow::DropOldest,
-            "drop-oldest",
-            "a full route drops its oldest message",
-        );
+        let mut add = |name, detail| losses.push(NamedLoss::new(name, detail));
+        if self.source.fan_out {
+            let detail = "messages published during a disconnect are missed";
+            add("fan-out", detail);
+        }
+        if self.sink.fan_out {
+            let detail = "a subscriber that is disconnected or slow misses messages";
+            add("fan-out", detail);
+        }
+        if !self.is_fan_out() && !self.is_reliable() {
+            let detail = "a message that may have arrived is not sent again";
+            add("at-most-once", detail);
+        }
+        if self.sink.peer_reports && !self.is_request && self.ack_on() == AckOn::Receipt {
+            let detail = "a receipt only shows that the peer's transport has the bytes";
+            add("N3", detail);
+        }
+        match self.overflow() {
+            Overflow::DropNewest => add("drop-newest", "a full route drops new messages"),
+            Overflow::DropOldest => add("drop-oldest", "a full route drops its oldest message"),
+            Overflow::Block | Overflow::Reject | Overflow::Spill => {}
+        }
         for loss in self.source.losses.iter().chain(&self.sink.losses) {
             if !losses.contains(loss) {
                 losses.push(loss.clone());
@@ -179,13 +170,10 @@ impl Guarantee<'_> {
     }
 
     /// Reports the keys that ask for more than the ends can provide, or that have no effect.
-    pub(super) fn check(self, store_is_durable: bool, out: &mut Diagnostics) {
-        if let Some(reason) = self.limit().filter(|_| self.is_reliable()) {
-            let idempotent = RouteOptions {
-                idempotent: true,
-                ..self.options.clone()
-            };
-            let help = match (Self::with_options(self, &idempotent)).limit() {
+    pub(super) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
+        let limit = self.limit(self.options.idempotent);
+        if let Some(reason) = limit.filter(|_| self.is_reliable()) {
+            let help = match self.limit(true) {
                 Some(_) => "remove `delivery` to get at-most-once",
                 None => "remove `delivery`, or set `idempotent = true` if that is harmless",
             };
@@ -202,58 +190,38 @@ impl Guarantee<'_> {
         self.check_unused_keys(out);
     }
 
-    fn with_options<'b>(this: Guarantee<'b>, options: &'b RouteOptions) -> Guarantee<'b> {
-        Guarantee { options, ..this }
-    }
-
-    fn check_ack_on(self, out: &mut Diagnostics) {
+    fn check_ack_on(&self, out: &mut Diagnostics) {
         let Some(level) = self.options.ack_on else {
             return;
         };
-        let location = || self.section.value("ack_on");
+        let location = self.section.value("ack_on");
         if let Some(reason) = self.ack_limit(level) {
-            let default = RouteOptions {
-                ack_on: None,
-                ..self.options.clone()
-            };
-            let default = Self::with_options(self, &default).ack_on();
-            let message = format!("`ack_on = \"{level}\"` is not possible: {reason}");
-            out.error(
-                "E037",
-                location(),
-                message,
-                format!("remove `ack_on` to get `{default}`"),
-            );
+            let default = self.default_ack_on();
+            report!(out, error "E037" at location,
+                "`ack_on = \"{level}\"` is not possible: {reason}";
+                help: "remove `ack_on` to get `{default}`");
         } else if !self.sink.peer_reports || self.is_request || self.is_acked_by_store(level) {
             // The remaining warnings concern reports from a peer.
         } else if matches!(level, AckOn::Stored | AckOn::Processed) {
-            let message =
-                format!("messages stay in flight unless the peer's application reports `{level}`");
-            out.warning(
-                "W013",
-                location(),
-                message,
-                "make sure that it does, or remove `ack_on`",
-            );
+            report!(out, warning "W013" at location,
+                "messages stay in flight unless the peer's application reports `{level}`";
+                help: "make sure that it does, or remove `ack_on`");
         } else if level == AckOn::Receipt && self.is_reliable() {
-            let message = "a receipt comes from the peer's transport: the message is lost if the peer then rejects it or stops";
-            out.warning(
-                "W021",
-                location(),
-                message,
-                "remove `ack_on`, unless the peer cannot report `accepted`",
-            );
+            report!(out, warning "W021" at location,
+                "a receipt comes from the peer's transport: the message is lost if the peer then \
+                 rejects it or stops";
+                help: "remove `ack_on`, unless the peer cannot report `accepted`");
         }
     }
 
-    fn is_acked_by_store(self, level: AckOn) -> bool {
+    fn is_acked_by_store(&self, level: AckOn) -> bool {
         let by_store =
             level == AckOn::Stored || level == AckOn::Accepted && !self.sink.peer_reports;
         by_store && self.spills() && self.spool_limit().is_none()
     }
 
     /// Returns why the source cannot be acknowledged at `level`.
-    fn ack_limit(self, level: AckOn) -> Option<&'static str> {
+    fn ack_limit(&self, level: AckOn) -> Option<&'static str> {
         let (max, above_max) = self.sink.max_ack;
         match level.level() {
             Some(Level::Sent) if self.is_reliable() => {
@@ -270,14 +238,12 @@ impl Guarantee<'_> {
             }
             Some(level) => (level > max).then_some(above_max),
             None if !self.is_request => Some("the route carries messages without a reply"),
-            None => self
-                .sink
-                .ack_only
-                .then_some("the destination sends no reply"),
+            None if self.sink.ack_only => Some("the destination sends no reply"),
+            None => None,
         }
     }
 
-    fn check_overflow(self, out: &mut Diagnostics) {
+    fn check_overflow(&self, out: &mut Diagnostics) {
         let Some(overflow) = self.options.overflow else {
             return;
         };
@@ -309,112 +275,87 @@ impl Guarantee<'_> {
         out.error("E040", self.section.value("overflow"), message, help);
     }
 
-    fn check_dead_letters(self, out: &mut Diagnostics) {
-        let store = "write `to = \"store\"`";
+    fn check_dead_letters(&self, out: &mut Diagnostics) {
         let holds = self.is_reliable() && self.source.acks.is_yes() && self.source.can_hold;
-        let (message, help) = match (self.dead_letter_to(), self.source.native_dead_letters) {
-            (DeadLetterTo::Stop, _) if !holds && !self.spills() => (
-                "a message cannot stay at this source while the route is stopped",
-                store,
-            ),
+        let is_assumed = self.options.dead_letter.assume_dlx;
+        let mut help = "write `to = \"store\"`";
+        let message = match (self.dead_letter_to(), self.source.native_dead_letters) {
+            (DeadLetterTo::Stop, _) if !holds && !self.spills() => {
+                "a message cannot stay at this source while the route is stopped"
+            }
             (DeadLetterTo::Broker, NativeDeadLetters::No) => {
-                ("this source has no dead-lettering of its own", store)
+                "this source has no dead-lettering of its own"
             }
             (DeadLetterTo::Broker, _) if self.spills() => {
-                ("a spooled message cannot go back to its broker", store)
+                "a spooled message cannot go back to its broker"
             }
-            (DeadLetterTo::Broker, NativeDeadLetters::Unverified)
-                if !self.options.dead_letter.assume_dlx =>
-            {
-                (
-                    "the broker discards rejected messages unless the queue has a dead-letter exchange, which the gateway cannot see",
-                    "add `assume_dlx = true` to `dead_letter` if it has one, or write `to = \"store\"`",
-                )
+            (DeadLetterTo::Broker, NativeDeadLetters::Unverified) if !is_assumed => {
+                help = "add `assume_dlx = true` to `dead_letter` if it has one, or write \
+                        `to = \"store\"`";
+                "the broker discards rejected messages unless the queue has a dead-letter \
+                 exchange, which the gateway cannot see"
             }
             _ => return,
         };
         out.error("E057", self.section.value("dead_letter.to"), message, help);
     }
 
-    fn check_memory_store(self, out: &mut Diagnostics) {
+    fn check_memory_store(&self, out: &mut Diagnostics) {
         let level = self.ack_on();
         let from_store =
             self.sink.acks_from_store && matches!(level, AckOn::Accepted | AckOn::Stored);
         if from_store || self.is_acked_by_store(level) {
-            let message = format!(
-                "`ack_on = \"{level}\"` needs a store on disk, and `store.engine` is `memory`"
-            );
-            out.error(
-                "E037",
-                self.section.value("ack_on"),
-                message,
-                "remove `ack_on`, or remove `engine` from `[store]`",
-            );
+            report!(out, error "E037" at self.section.value("ack_on"),
+                "`ack_on = \"{level}\"` needs a store on disk, and `store.engine` is `memory`";
+                help: "remove `ack_on`, or remove `engine` from `[store]`");
         } else if self.spills() {
-            let message = "spilled messages are lost when the process ends, because `store.engine` is `memory`";
-            out.warning(
-                "W017",
-                self.section.value("overflow"),
-                message,
-                "remove `engine` from `[store]`",
-            );
+            report!(out, warning "W017" at self.section.value("overflow"),
+                "spilled messages are lost when the process ends, because `store.engine` is \
+                 `memory`";
+                help: "remove `engine` from `[store]`");
         }
     }
 
-    fn check_unused_keys(self, out: &mut Diagnostics) {
-        let mut unused = |applies: bool, keys: &[&str], reason: &str| {
-            for key in keys.iter().filter(|key| applies && self.section.has(key)) {
-                let message = format!("`{key}` has no effect: {reason}");
-                out.warning("W015", self.section.key(key), message, "remove it");
+    fn check_unused_keys(&self, out: &mut Diagnostics) {
+        let mut unused = |keys: &[&str], reason: &str| {
+            for key in keys.iter().filter(|key| self.section.has(key)) {
+                report!(out, warning "W015" at self.section.key(key),
+                    "`{key}` has no effect: {reason}"; help: "remove it");
             }
         };
-        let never_queues = self.sink.immediate && self.on_unroutable() == Unroutable::Filter;
-        let reason = "the destination takes or drops every message at once";
-        let keys = [
-            "buffer",
-            "retry",
-            "timeout",
-            "max_in_flight",
-            "attempt_timeout",
-            "circuit_breaker",
-        ];
-        unused(never_queues, &keys, reason);
-        let is_implied = match self.overflow() {
-            Overflow::DropNewest | Overflow::Spill => true,
-            Overflow::DropOldest => self.cannot_wait(),
-            Overflow::Block | Overflow::Reject => false,
-        };
-        unused(never_queues && !is_implied, &["overflow"], reason);
-        unused(
-            !self.is_request,
-            &["idempotent", "max_pending_replies"],
-            "the route carries no requests",
-        );
+        if self.sink.immediate && self.on_unroutable() == Unroutable::Filter {
+            let reason = "the destination takes or drops every message at once";
+            unused(&["buffer", "retry", "timeout", "max_in_flight"], reason);
+            unused(&["attempt_timeout", "circuit_breaker"], reason);
+            match self.overflow() {
+                Overflow::DropNewest | Overflow::Spill => {}
+                Overflow::DropOldest if self.cannot_wait() => {}
+                _ => unused(&["overflow"], reason),
+            }
+        }
+        if !self.is_request {
+            let reason = "the route carries no requests";
+            unused(&["idempotent", "max_pending_replies"], reason);
+        }
         let to = self.dead_letter_to();
-        let keys = [
-            "dead_letter.max_messages",
-            "dead_letter.max_bytes",
-            "dead_letter.on_full",
-        ];
-        let reason = "the route does not store dead letters unless `dead_letter.to` is \"store\"";
-        unused(
-            matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop),
-            &keys,
-            reason,
-        );
-        unused(
-            to != DeadLetterTo::Broker,
-            &["dead_letter.assume_dlx"],
-            "`dead_letter.to` is not \"broker\"",
-        );
-        let is_unlimited = self
-            .options
-            .rate_limit
-            .is_some_and(|rate| rate.per_second.get() == 0);
-        let key = match self.section.has("rate_limit.per_second") {
-            true => "rate_limit.burst",
-            false => "rate_limit",
-        };
-        unused(is_unlimited, &[key], "`per_second` sets no limit");
+        if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {
+            let reason =
+                "the route does not store dead letters unless `dead_letter.to` is \"store\"";
+            for key in ["max_messages", "max_bytes", "on_full"] {
+                unused(&[&format!("dead_letter.{key}")], reason);
+            }
+        }
+        if to != DeadLetterTo::Broker {
+            let reason = "`dead_letter.to` is not \"broker\"";
+            unused(&["dead_letter.assume_dlx"], reason);
+        }
+        let rate = self.options.rate_limit;
+        if rate.is_some_and(|rate| rate.per_second.get() == 0) {
+            let key = match self.section.has("rate_limit.per_second") {
+                true => "rate_limit.burst",
+                false => "rate_limit",
+            };
+            unused(&[key], "`per_second` sets no limit");
+        }
     }
 }

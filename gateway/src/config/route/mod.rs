@@ -46,9 +46,7 @@ pub(super) fn load(
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
     let mut loader = derive::Loader::new(scope);
     let sections = scope.root.sections("route");
-    let routes = sections
-        .iter()
-        .filter_map(|section| loader.route(section, out));
+    let routes = sections.iter().filter_map(|table| loader.route(table, out));
     let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|route| route.options.enabled);
     let carriers = routes
         .iter()
@@ -165,9 +163,7 @@ impl RouteConfig {
     /// Returns whether the source is a weida peer.
     #[must_use]
     pub fn is_from_peer(&self) -> bool {
-        self.from
-            .as_ref()
-            .is_some_and(|from| from.adapter.end_key.is_some())
+        self.from.iter().any(|from| from.adapter.end_key.is_some())
     }
 
     /// Returns whether the destination is a weida peer.
@@ -222,15 +218,14 @@ impl RouteConfig {
             && self.source.native_dead_letters != NativeDeadLetters::No
             && !route.is_request;
         let rate = options.rate_limit.filter(|rate| rate.per_second.get() > 0);
+        let request_timeout = route.timeout.filter(|_| route.is_request);
+        let retry = options.retry;
         RouteSettings {
-            requests: route
-                .timeout
-                .filter(|_| route.is_request)
-                .map(|timeout| RequestSettings {
-                    timeout,
-                    idempotent,
-                    attempt_timeout: (idempotent && limits_attempts).then_some(attempt_timeout),
-                }),
+            requests: request_timeout.map(|timeout| RequestSettings {
+                timeout,
+                idempotent,
+                attempt_timeout: (idempotent && limits_attempts).then_some(attempt_timeout),
+            }),
             at_most_once,
             keeps_until_sent: !at_most_once || source_keeps && !self.accepts_loss,
             buffer_messages: self.buffer.0,
@@ -249,10 +244,7 @@ impl RouteConfig {
             ordering: self.ordering,
             timeout: route.timeout.filter(|_| !route.is_request),
             silent_after: attempt_timeout,
-            backoff: (
-                options.retry.backoff_min.get(),
-                options.retry.backoff_max.get(),
-            ),
+            backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
             on_unroutable: self.on_unroutable,
             dead_letter: self.dead_letter,
             refuse_when_dead_letters_full: self.dead_letter_bounds.on_full
@@ -260,11 +252,10 @@ impl RouteConfig {
             max_attempts: options.dead_letter.max_attempts.as_u32(),
             rate: rate.map(|rate| {
                 let per_second = rate.per_second.as_u32();
-                let burst = rate
-                    .burst
-                    .map(|burst| burst.as_u32())
-                    .filter(|burst| *burst > 0);
-                let burst = burst.unwrap_or_else(|| (per_second / 10).max(1));
+                let burst = match rate.burst.map_or(0, |burst| burst.as_u32()) {
+                    0 => (per_second / 10).max(1),
+                    burst => burst,
+                };
                 Rate { per_second, burst }
             }),
             breaker: options.circuit_breaker.map(|breaker| BreakerSettings {
@@ -296,18 +287,13 @@ impl RouteConfig {
         };
         let options = &self.options;
         let stores = self.overflow == Overflow::Spill
-            || !matches!(
-                self.dead_letter_to,
-                DeadLetterTo::Store | DeadLetterTo::Discard
-            );
+            || ![DeadLetterTo::Store, DeadLetterTo::Discard].contains(&self.dead_letter_to);
         // Other messages would wait for the slow sender of a body.
         let serializes = self.ordering != Ordering::None
             || options.dedup.is_some()
             || options.circuit_breaker.is_some();
-        let measures = options
-            .conditions
-            .iter()
-            .any(|condition| condition.max_payload.is_some());
+        let mut conditions = options.conditions.iter();
+        let measures = conditions.any(|condition| condition.max_payload.is_some());
         let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
         let streams = is_one_to_one
             && above < self.route.max_message_bytes

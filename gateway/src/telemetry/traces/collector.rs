@@ -14,7 +14,6 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use prost::Message as _;
 use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -99,8 +98,7 @@ impl Connection {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_tls = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let socket = TcpStream::connect((host, port)).await?;
-        socket.set_nodelay(true)?;
+        let socket = weida_net::connect_tcp(host, port).await?;
         let stream = TokioIo::new(if is_tls {
             let name = ServerName::try_from(host.to_owned())?;
             Either::Left(tls(config).await?.connect(name, socket).await?)

@@ -184,7 +184,7 @@ impl State {
         }
         let is_strict = self
             .config()
-            .is_some_and(|config| config.gateway.strict_readiness);
+            .is_some_and(|config| config.gateway.strict_readiness());
         (is_strict && !brokers.iter().all(BrokerView::is_running))
             .then_some("a broker is disconnected")
     }

@@ -10,7 +10,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
 use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::{Adapter, ComponentContext, Level};
+use weida_bridge::{Adapter, ComponentContext, Level, report};
 
 use super::config::{
     Broker, BrokerOptions, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig,
@@ -19,7 +19,7 @@ use super::config::{
 use super::connector::{Connector, ConnectorConfig};
 use crate::amqp10::config::{default_topic, removed_headers};
 use crate::bridge::rabbitmq_queue_address;
-use crate::broker::{self, BrokerHandle, Proof};
+use crate::broker::{self, BrokerHandle};
 use crate::check;
 
 const MAX_ADDRESS: usize = 512;
@@ -47,20 +47,13 @@ impl Adapter for Amqp10Broker {
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let (has_user, section) = (instance.common.username.is_some(), &instance.section);
-        let proof = match instance.options.amqp.mechanism(has_user) {
-            Mechanism::Plain => Proof::Password,
-            Mechanism::External => Proof::Certificate,
-            Mechanism::Anonymous => Proof::Nothing,
-        };
-        if proof == Proof::Password && !has_user {
-            out.error(
-                "E009",
-                section.value("amqp.mechanism"),
-                "`PLAIN` needs a user name",
-                "add `username` and `password_env` to this broker, or remove `mechanism`",
-            );
+        let mechanism = instance.options.amqp.mechanism(has_user);
+        if mechanism == Mechanism::Plain && !has_user {
+            report!(out, error "E009" at section.value("amqp.mechanism"),
+                "`PLAIN` needs a user name";
+                help: "add `username` and `password_env` to this broker, or remove `mechanism`");
         }
-        broker::check(&instance.common, proof, section, out);
+        broker::check(&instance.common, mechanism, section, out);
         check::length(section, "amqp.container_id", 1..=1024, "E007", out);
         InstanceCaps::default()
     }
@@ -78,13 +71,8 @@ impl Adapter for Amqp10Broker {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SourceCaps {
-        resolve_address(
-            &mut source.address,
-            source.queue.as_deref(),
-            false,
-            cx.section,
-            out,
-        );
+        let queue = source.queue.as_deref();
+        resolve_address(&mut source.address, queue, false, cx.section, out);
         broker::source_caps(&cx.instance().name)
     }
 
@@ -93,20 +81,12 @@ impl Adapter for Amqp10Broker {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        resolve_address(
-            &mut sink.address,
-            sink.queue.as_deref(),
-            true,
-            cx.section,
-            out,
-        );
+        let queue = sink.queue.as_deref();
+        resolve_address(&mut sink.address, queue, true, cx.section, out);
         if sink.stores() && (sink.settled || !sink.durable) {
-            out.error(
-                "E041",
-                cx.section.value("sink_durability"),
-                "the broker confirms storage only for durable messages that are sent unsettled",
-                "remove `durable` and `settled`, or remove `sink_durability`",
-            );
+            report!(out, error "E041" at cx.section.value("sink_durability"),
+                "the broker confirms storage only for durable messages that are sent unsettled";
+                help: "remove `durable` and `settled`, or remove `sink_durability`");
         }
         let address = sink.address.as_deref().unwrap_or_default();
         let mut caps = SinkCaps {
@@ -114,10 +94,9 @@ impl Adapter for Amqp10Broker {
             // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
             fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
             ack_only: sink.reply == Some(ReplyVia::None),
+            losses: Vec::from_iter((!sink.durable).then(broker::transient_loss)),
             ..broker::sink_caps(&cx.instance().name, sink.stores())
         };
-        caps.losses
-            .extend((!sink.durable).then(broker::transient_loss));
         if sink.settled {
             let reason = "with `settled = true`, the broker confirms nothing";
             caps.reliable = Support::No(reason);

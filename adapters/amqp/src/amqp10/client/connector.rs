@@ -92,11 +92,12 @@ impl Connector {
             drain,
         } = self;
         metrics.reset_gauges();
-        let (mut routes, pool) = (Scope::new(&stop, drain + CLOSE_TIMEOUT), broker.pool());
+        let mut routes = Scope::new(&stop, drain + CLOSE_TIMEOUT);
         let statuses: Vec<_> = users.iter().map(|_| metrics.status.connection()).collect();
         for (number, (user, status)) in users.into_iter().zip(statuses).enumerate() {
             let span = error_span!("broker", broker = %broker.name, number);
-            let (broker, pool, stop) = (Arc::clone(&broker), pool.clone(), routes.token().clone());
+            // A broker's connection limit refuses one route, which must not delay the others.
+            let (broker, pool, stop) = (Arc::clone(&broker), broker.pool(), routes.token().clone());
             let mut dialler = Dialler {
                 broker,
                 user,

@@ -7,7 +7,7 @@ use weida_bridge::{Completer, DeliveryId, Outcome, Refusal};
 
 use super::properties::to_reply;
 use crate::amqp091::{
-    Channel, Consume, Consumer, Delivered, Fault, Properties, Queue, Received, ReplyVia, Topology,
+    Channel, Consume, Consumer, Delivered, Fault, Properties, Queue, Received, ReplyMode, Topology,
     Value,
 };
 use crate::bridge::names::{ERROR, outcome_of_error};
@@ -32,12 +32,12 @@ pub(super) struct Replies {
 
 impl Replies {
     /// Reads the address of answers; `None` for a route whose requests have none.
-    pub(super) async fn open(channel: &Channel, via: &ReplyVia) -> Result<Option<Self>, Fault> {
+    pub(super) async fn open(channel: &Channel, via: &ReplyMode) -> Result<Option<Self>, Fault> {
         let address: Box<str> = match via {
-            ReplyVia::None => return Ok(None),
-            ReplyVia::Direct => DIRECT.into(),
-            ReplyVia::Queue(name) => name.clone(),
-            ReplyVia::Exclusive => {
+            ReplyMode::None => return Ok(None),
+            ReplyMode::Direct => DIRECT.into(),
+            ReplyMode::Queue(name) => name.clone(),
+            ReplyMode::Exclusive => {
                 let queue = Queue::of_connection();
                 let topology = Topology::Declare(crate::amqp091::Declared {
                     queues: vec![queue],
@@ -49,7 +49,7 @@ impl Replies {
         let how = Consume {
             // The broker refuses anything else for its direct address, and an answer that we lose has no second reader.
             no_ack: true,
-            exclusive: !matches!(via, ReplyVia::Direct),
+            exclusive: !matches!(via, ReplyMode::Direct),
             ..Consume::default()
         };
         let consumer = channel.consume(&address, how).await?;

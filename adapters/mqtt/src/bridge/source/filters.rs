@@ -7,7 +7,7 @@
 use weida_bridge::ConnectionState;
 
 use crate::client::{Standing, subscription_id};
-use crate::codec::{SubscriptionId, TopicFilter, TopicName};
+use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
 
 /// A route's filters, oldest first.
 pub(super) struct SourceFilters(Vec<SourceFilter>);
@@ -81,16 +81,23 @@ impl SourceFilters {
         self.0.iter().any(|entry| entry.filter.matches(topic))
     }
 
-    /// Returns the subscription whose copy the route takes for a message on `topic`.
-    pub(super) fn subscription_for(&self, topic: &TopicName) -> Option<SubscriptionId> {
-        let mut refused = None;
-        for entry in self.0.iter().filter(|entry| entry.filter.matches(topic)) {
-            match entry.standing {
-                Standing::Granted | Standing::Asked => return Some(entry.id),
-                Standing::Refused(_) => refused = refused.or(Some(entry.id)),
-            }
-        }
-        refused
+    /// Returns whether the route takes the copy of `publish` for subscription `id`, or `None` if
+    /// that subscription does not match.
+    ///
+    /// A copy is skipped only if another one is certain to arrive. A filter that the broker has not
+    /// granted has none, and an older filter gets no retained message when a newer one subscribes.
+    pub(super) fn takes(&self, id: SubscriptionId, publish: &Publish) -> Option<bool> {
+        let matches = |entry: &&SourceFilter| entry.filter.matches(&publish.topic);
+        let position = self
+            .0
+            .iter()
+            .position(|entry| entry.id == id && matches(&entry))?;
+        let (older, own) = (&self.0[..position], &self.0[position]);
+        let has_copy = |entry: &SourceFilter| {
+            entry.standing == Standing::Granted
+                && (!publish.retain || entry.generation == own.generation)
+        };
+        Some(!older.iter().filter(matches).any(has_copy))
     }
 
     /// Returns whether the route has its own copy of a message for the removed subscription `id`.

@@ -96,3 +96,30 @@ async fn the_backlog_of_an_older_filter_survives_adding_one_and_a_restart() {
         world.kill().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_filter_does_not_hide_the_copies_of_another() {
+    for [refused, granted] in [["plant/#", "+/alarm"], ["+/alarm", "plant/#"]] {
+        let fabric = MemoryFabric::new();
+        let probe = fabric.add_ingress("in", Outcome::Receipt);
+        let mut world = World::start(
+            broker(),
+            fabric,
+            route_with(&[granted, refused]),
+            Vec::new(),
+        );
+        let mut peer = world.connected(false).await;
+        let (first, second) = (peer.hear_subscribe().await, peer.hear_subscribe().await);
+        peer.suback(&first, vec![ReasonCode::GrantedQos1]).await;
+        deliver(&mut peer, "plant/alarm", &[granted]).await;
+        peer.suback(&second, vec![ReasonCode::NotAuthorized]).await;
+        deliver(&mut peer, "plant/alarm", &[granted]).await;
+        drop(peer);
+
+        // The backlog arrives before the broker answers the subscriptions again.
+        let mut peer = world.connected(true).await;
+        deliver(&mut peer, "plant/alarm", &[granted]).await;
+        assert_eq!(probe.seen(), 3);
+        world.kill().await;
+    }
+}

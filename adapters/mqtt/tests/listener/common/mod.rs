@@ -96,7 +96,12 @@ fn route(id: &str, ack_on: AckOn) -> Route {
 
 pub(crate) fn ingress(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
     let filter = TopicFilter::parse(filter).unwrap();
-    IngressRoute::new(route(id, ack_on), "mqtt", filter)
+    IngressRoute {
+        route: route(id, ack_on),
+        listener: "mqtt".into(),
+        filters: vec![filter],
+        qos_cap: 2,
+    }
 }
 
 pub(crate) fn push(id: &str, filter: &str) -> IngressRoute {
@@ -110,7 +115,11 @@ pub(crate) fn requests(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
 }
 
 pub(crate) fn egress(id: &str, ack_on: AckOn) -> EgressRoute {
-    EgressRoute::new(route(id, ack_on), "mqtt")
+    EgressRoute {
+        route: route(id, ack_on),
+        listener: "mqtt".into(),
+        to: Default::default(),
+    }
 }
 
 /// Creates a message with a topic in weida syntax.
