@@ -170,6 +170,16 @@ async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
 }
 
 #[tokio::test]
+async fn disabled_route_shows_its_stored_messages() {
+    let mut gateway = Gateway::start(ROUTE).await;
+    let publish = b"\x32\x0c\x00\x07plant/a\x00\x01x";
+    exchange(&mut gateway.connect(), publish, [0x40, 2, 0, 1]);
+    gateway.configure(&format!("{ROUTE}enabled = false"));
+    gateway.restart().await;
+    gateway.expect("routes show up", 0, "is disabled and holds 1 messages");
+}
+
+#[tokio::test]
 async fn sessions_lists_and_disconnects_clients() {
     let gateway = Gateway::start("").await;
     gateway.expect("sessions", 0, "no sessions");

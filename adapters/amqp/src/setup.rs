@@ -90,7 +90,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
         field: Field::Exchange,
         default: Some(TOPIC_EXCHANGE),
         has_copies: true,
-        // A durable queue would fill up while the gateway is stopped or has no subscriber.
+        // Only for routes to the gateway's subscribers: without any, a durable queue would fill up.
         source_keys: &["declare = { exclusive = true }"],
         sink_keys: Some(|exchange| {
             let exchange = format!("exchange = {}", toml_string(exchange));
@@ -141,7 +141,7 @@ const NODE: EndSetup = EndSetup {
     complete: |_| {},
     questions: &[Question::new(
         Field::Queue,
-        "Address, such as /queues/orders",
+        "Existing queue, or an address that starts with /",
     )],
     client: |_| None,
 };

@@ -141,6 +141,9 @@ fn foreign_wildcards_get_the_corrected_filter() {
         ("plant/*", "W022", "plant/+"),
         ("plant.*", "W022", "plant/+"),
         ("plant.#", "E035", "plant/#"),
+        ("plant/temp*", "W022", "plant/+"),
+        ("a/b, c/d", "W022", "c/d"),
+        ("a/#,b/#", "E035", "b/#"),
     ] {
         let (_, out) = source::<MqttBroker>(BROKER, &format!("topic = '{filter}'"));
         assert_eq!(codes(&out), [code]);

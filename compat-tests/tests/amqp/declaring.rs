@@ -143,7 +143,8 @@ async fn probe_reports_each_object_and_declares_nothing(rabbit: &Rabbit, client:
         "connected, AMQP 0-9-1",
         "queue `probed` exists",
         "error: queue `absent` does not exist",
-        "queue `absent` does not exist yet; the gateway declares it",
+        "queue `absent` does not exist yet; the gateway declares it, for which the login needs the \
+         configure permission",
         "exchange `amq.topic` exists",
         "error: exchange `absent` does not exist",
     ];

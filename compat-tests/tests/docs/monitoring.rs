@@ -18,7 +18,6 @@ fn series(text: &str) -> BTreeSet<String> {
 /// The series of the reference page, which is made of the names in the code; a histogram is three.
 fn known() -> BTreeSet<String> {
     let page = std::fs::read_to_string(root().join("docs/metrics.md")).unwrap();
-    let (page, _) = page.split_once("## Reserved names").unwrap();
     let rows = page
         .lines()
         .filter(|line| line.starts_with("| `weida_gateway_"));

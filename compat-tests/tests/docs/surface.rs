@@ -240,6 +240,7 @@ fn s17_23_a_publisher_decides_locally_and_answers_nobody() {
             "publish",
             "publish_with",
             "publish_with_trace",
+            "set_admission",
             "subscriber_count",
             "with_admission"
         ]

@@ -6,11 +6,14 @@ mod progress;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::setup::{EndSetup, Field, Selection};
 
@@ -21,9 +24,12 @@ use super::plan::{
     without_login,
 };
 use super::run::{finish, runtime, to_end};
-use super::{Common, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, input, terminal};
+use super::{Common, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, NO_BROKER, input, terminal};
 use crate::config::{Config, DEFAULT_FILE, Input, admin_place, load_text};
 use crate::process::{self, Started};
+
+/// How long a broker may take to verify the route before the bridge starts without that.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -32,7 +38,7 @@ pub(super) struct Arguments {
     /// Topic filter to read, in the syntax of the source. Can be repeated.
     #[arg(long, value_name = "FILTER")]
     topic: Vec<String>,
-    /// Queue or address to read.
+    /// Existing queue to read, or an address that starts with `/`.
     #[arg(long, value_name = "NAME")]
     from_queue: Option<String>,
     /// Exchange to subscribe to, with --topic as the binding key. The bridge creates a durable
@@ -51,7 +57,8 @@ pub(super) struct Arguments {
     /// Topic to publish to. `{topic}` stands for the message's own topic, which is the default.
     #[arg(long, value_name = "TEMPLATE")]
     to_topic: Option<String>,
-    /// Queue or address to write to. A missing queue is created.
+    /// Queue to write to, or an address that starts with `/`. A missing queue is created if the
+    /// protocol can declare queues.
     #[arg(long, value_name = "NAME")]
     to_queue: Option<String>,
     /// Exchange to publish to.
@@ -383,7 +390,28 @@ fn save(plan: &Plan, input: &Input, folder: &Path) -> Result<(), u8> {
     })
 }
 
+/// Prints what the route lacks at its brokers, and returns whether it lacks nothing. A failed
+/// connection is not reported, because the running bridge retries it.
+async fn verify_route(config: &Config) -> bool {
+    let specs = config.components.iter();
+    let results = join_all(specs.map(|spec| timeout(PROBE_TIMEOUT, spec.probe()))).await;
+    let steps = results.into_iter().flat_map(Result::unwrap_or_default);
+    let errors: Vec<_> = steps
+        .filter_map(|step| step.route.and(step.result.err()))
+        .collect();
+    for error in &errors {
+        terminal::fail_with(&error.message);
+        if let Some(help) = &error.help {
+            terminal::note(diagnostics::help_line(help));
+        }
+    }
+    errors.is_empty()
+}
+
 async fn serve(config: Config, plan: &Plan, file: &Path) -> u8 {
+    if !verify_route(&config).await {
+        return NO_BROKER;
+    }
     let guarantees: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
     // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.
     let mut hangup = match signal(SignalKind::hangup()) {

@@ -182,6 +182,15 @@ impl Broker {
     fn end(&self, setup: &EndSetup, mut selection: Selection) -> End {
         (setup.complete)(&mut selection);
         let entries = setup.keys.iter().filter_map(|&(field, key)| {
+            // A broker may create a transient queue for an address that is a bare name.
+            let is_name = selection
+                .get(field)
+                .is_some_and(|value| !value.starts_with('/'));
+            let key = if key == "address" && is_name {
+                "queue"
+            } else {
+                key
+            };
             let values: Vec<_> = selection.all(field).map(toml_string).collect();
             match &values[..] {
                 [] => None,

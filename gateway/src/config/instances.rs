@@ -128,7 +128,8 @@ fn lacks_address(
     };
     let mut guessed = vec!["host", "port"];
     guessed.retain(|key| section.has(key));
-    let is_address = |other: &str| other == "address" || nearest(other, [key]).is_some();
+    let is_guess = |other: &str| legacy::URL_GUESSES.split(' ').any(|guess| guess == other);
+    let is_address = |other: &str| is_guess(other) || nearest(other, [key]).is_some();
     if guessed.is_empty() && (role == RoleKind::Listener || section.keys().any(is_address)) {
         return false;
     }
@@ -245,11 +246,25 @@ fn adapter_for_url<'a>(
         let required = (adapter.options_schema)()["required"].take();
         required[0].as_str().is_some_and(|key| !section.has(key))
     };
-    // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol.
-    let mut usual = usual_schemes(brokers.iter().copied()).into_iter();
     if url.contains('@') {
         location = location.without_excerpt();
-    } else if let Some(authority) = url.rsplit("://").next()
+    }
+    for adapter in brokers.iter().copied().filter(|_| selected.is_none()) {
+        let protocol = adapter.protocol;
+        let mut usual = usual_schemes(std::iter::once(adapter)).into_iter();
+        if let Some(scheme) = scheme
+            && let Some(usual) = usual.find(|usual| [usual.name, protocol].contains(&scheme))
+        {
+            report!(out, error "E044" at location, "`{scheme}` is a protocol, not a URL scheme";
+                help: "start the URL with `{}://`, and add `protocol = {protocol:?}`",
+                usual.written);
+            return None;
+        }
+    }
+    // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol.
+    let mut usual = usual_schemes(brokers.iter().copied()).into_iter();
+    if !url.contains('@')
+        && let Some(authority) = url.rsplit("://").next()
         && let Some(Ok(port)) = authority.rsplit_once(':').map(|(_, port)| port.parse())
         && let Some(usual) = usual.find(|usual| usual.port == Some(port))
         && scheme != Some(usual.written)
@@ -295,7 +310,9 @@ fn check_without_adapter(
     let options = options.map(|(key, _)| key.as_str());
     let rows = legacy::rows().iter();
     let old = rows.filter(|row| row.table == table && !row.protocols.is_empty());
-    let ignored: Vec<&str> = options.chain(old.map(|row| row.key)).collect();
+    let ignored: Vec<&str> = options
+        .chain(old.flat_map(|row| row.key.split(' ')))
+        .collect();
     let mut reader = legacy::upgrade(&section.without(&ignored), table, None, out).reader();
     read_head(&mut reader, role, out);
     let errors = out.error_count();

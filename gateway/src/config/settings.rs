@@ -187,7 +187,7 @@ pub fn needs_restart(changes: &[Change]) -> Diagnostics {
         let has_items =
             |list: &Option<Json>| list.as_ref().is_some_and(|list| list.get(0).is_some());
         let message = if RESTART_KEYS.iter().any(is_fixed) {
-            format!("changing `{path}` needs a restart")
+            format!("`{path}` changes only with a restart")
         } else if path == "identity.trust" && has_items(before) != has_items(after) {
             format!("adding the first entry to `{path}`, or removing the last, needs a restart")
         } else {

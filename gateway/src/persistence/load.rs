@@ -316,19 +316,43 @@ impl Kept {
             .collect()
     }
 
-    /// Says what belongs to no route of this configuration. It stays where it is until there is a route of that name again.
-    pub fn tell_orphans(&self) {
-        for of in self.routes().left.values() {
-            let (messages, letters) = (of.spool.messages, of.letters.rows.len());
-            if messages > 0 || letters > 0 {
-                warn!(
-                    code = "RTE008",
-                    route = of.route,
-                    messages,
-                    dead_letters = letters,
-                    "store contains messages for a route that is not configured"
-                );
-            }
+    /// Logs the stored messages of each route that is not running. They stay in the store.
+    pub fn tell_orphans(&self, disabled: &[crate::config::RouteConfig]) {
+        for left in self.routes().left.values() {
+            let (messages, letters) = (left.spool.messages, left.letters.rows.len());
+            let is_disabled = disabled
+                .iter()
+                .any(|config| config.route.id.as_str() == left.route);
+            Self::warn_of_orphans(&left.route, is_disabled, messages, letters);
+        }
+    }
+
+    /// Logs that a route that is not running has stored messages, if it has any.
+    pub(crate) fn warn_of_orphans(
+        route: &str,
+        is_disabled: bool,
+        messages: u64,
+        dead_letters: usize,
+    ) {
+        if messages == 0 && dead_letters == 0 {
+            return;
+        }
+        if is_disabled {
+            warn!(
+                code = "RTE008",
+                route,
+                messages,
+                dead_letters,
+                "disabled route holds messages, which it delivers when it is enabled again"
+            );
+        } else {
+            warn!(
+                code = "RTE008",
+                route,
+                messages,
+                dead_letters,
+                "store contains messages for a route that is not configured"
+            );
         }
     }
 }

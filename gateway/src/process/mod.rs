@@ -331,10 +331,10 @@ async fn start_topology(
     kept: &Kept,
 ) -> Result<Topology, Failure> {
     let mut topology = Topology::new(config, cx);
-    let (planner, config) = (topology.planner(), Arc::clone(config));
-    let prepared = spawn_blocking(move || planner.prepare(&config)).await;
+    let (planner, planned) = (topology.planner(), Arc::clone(config));
+    let prepared = spawn_blocking(move || planner.prepare(&planned)).await;
     let mut prepared = prepared.map_err(fatal)??;
-    kept.tell_orphans();
+    kept.tell_orphans(&config.disabled_routes);
     if let Err(error) = kept.forget_histories().await {
         warn!(code = "RTE013", err = %error, "failed to delete the replay history of removed routes");
     }

@@ -230,10 +230,12 @@ impl RouteRegistry {
             let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));
+            let mut disabled = config.disabled_routes.iter();
+            let is_disabled = disabled.any(|config| config.route.id == *old.id());
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
-                drain(&route, drain_timeout).await;
+                drain(&route, drain_timeout, is_disabled).await;
                 successors.iter().for_each(Ends::resume);
                 drop(guard);
             });
@@ -265,7 +267,7 @@ impl RouteRegistry {
 }
 
 /// Gives a removed route time to deliver its messages, and then closes it.
-async fn drain(route: &RouteHandle, drain_timeout: Duration) {
+async fn drain(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) {
     let (engine, ends) = (route.engine(), route.ends());
     if timeout(drain_timeout, engine.finished()).await.is_ok() {
         info!(code = "RTE011", route = %route.id(), "removed route has no messages left");
@@ -282,14 +284,8 @@ async fn drain(route: &RouteHandle, drain_timeout: Duration) {
     ends.close();
     let messages = engine.counters().spooled;
     let dead_letters = route.letters().map_or(0, |letters| letters.held().0);
-    if ends.is_active() && (messages > 0 || dead_letters > 0) {
-        warn!(
-            code = "RTE008",
-            route = %route.id(),
-            messages,
-            dead_letters,
-            "store contains messages for a route that is not configured"
-        );
+    if ends.is_active() {
+        Kept::warn_of_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
     }
 }
 

@@ -248,6 +248,28 @@ impl State {
         self.orphans.get_or_init(|| Box::new(list));
     }
 
+    /// Returns the name of each route that is not running and has stored messages, with a
+    /// description of them.
+    pub(crate) fn orphans(&self) -> Vec<(String, String)> {
+        let config = self.config();
+        let describe = |(name, messages): (String, u64)| {
+            let mut disabled = config.iter().flat_map(|config| &config.disabled_routes);
+            let text = match disabled.any(|config| config.route.id.as_str() == name) {
+                true => format!(
+                    "the route is disabled and holds {messages} messages; it delivers them when it \
+                     is enabled again, except for dead letters"
+                ),
+                false => format!(
+                    "the store holds {messages} spooled messages or dead letters of a route that \
+                     is not configured; add a route with this name to send or discard them"
+                ),
+            };
+            (name, text)
+        };
+        let spools = self.orphans.get().into_iter().flat_map(|list| list());
+        spools.map(describe).collect()
+    }
+
     /// Sets the source of [`next_key`](Self::next_key). Later calls have no effect.
     pub(crate) fn set_next_key(
         &self,

@@ -225,6 +225,22 @@ fn errors_name_the_flag_and_never_the_password() {
     let folder = tempfile::tempdir().unwrap();
     for (arguments, code, expected) in [
         ("--from mqtt://a --to nats://b", 2, "needs --topic"),
+        ("--from tcp://a:1883 --to nats://b", 2, "use `mqtt://a`"),
+        (
+            "--from nats://a --topic a,b --to mqtt://b",
+            0,
+            "repeat --topic",
+        ),
+        (
+            "--from amqp10://a --from-queue q --to mqtt://b",
+            0,
+            "queue = \"q\"",
+        ),
+        (
+            "--from amqp10://a --from-queue /q --to mqtt://b",
+            0,
+            "address = \"/q\"",
+        ),
         (
             "--from http://u:s3cret@a --to nats://b",
             2,

@@ -175,6 +175,23 @@ fn flags_join_each_broker_to_each_other_that_takes_messages() {
 }
 
 #[test]
+fn only_routes_to_subscribers_get_an_exclusive_queue() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, _) = generate(folder.path(), "--broker mqtt://a --broker amqps://b", "");
+    assert_eq!(file.matches("exclusive = true").count(), 1, "{file}");
+    let checked = gateway(folder.path(), &["check"], "");
+    let output = [text(&checked.stdout), text(&checked.stderr)].concat();
+    let missed: Vec<_> = output
+        .lines()
+        .filter(|line| line.contains("are missed"))
+        .collect();
+    assert!(
+        matches!(missed[..], [line] if line.contains("route amqp-in:")),
+        "{output}"
+    );
+}
+
+#[test]
 fn container_binds_all_addresses_only_on_its_own_network() {
     let tokens = [("host", "127.0.0.1"), ("plant", "0.0.0.0")].map(|(network, ip)| {
         let folder = tempfile::tempdir().unwrap();

@@ -534,3 +534,43 @@ fn channel_max_below_the_number_of_routes_is_an_error() {
     let text = format!("{BROKERS}amqp.channel_max = 64\n{routes}");
     assert_eq!(codes(load_with(&text, &[])), ["E007"]);
 }
+
+#[test]
+fn refused_declarations_and_likely_mistakes_are_reported() {
+    for (from, code) in [
+        ("queue = 'amq.topic'", "E035"),
+        (
+            "queue = 'q', declare = { type = 'quorum', exclusive = true }",
+            "E056",
+        ),
+        (
+            "queue = 'q', declare = { type = 'stream', durable = false }",
+            "E056",
+        ),
+        ("exchange = 'amq.direct'", "W022"),
+        ("exchange = 'x', topic = 'a.*, b.*'", "W022"),
+    ] {
+        let text = bridge(&format!("broker = 'rabbit', {from}"), "broker = 'plant'");
+        assert_eq!(codes(load_with(&text, &[])), [code], "{from}");
+    }
+    for (to, code) in [
+        ("exchange = 'x', bind = { queue = 'amq.q' }", "E035"),
+        (
+            "queue = 'q', declare = { type = 'quorum', auto_delete = true }",
+            "E056",
+        ),
+        ("exchange = 'x', declare = { type = 'quorum' }", "E008"),
+        ("queue = 'q', mandatory = false", "W023"),
+    ] {
+        let text = bridge(FROM_MQTT, &format!("broker = 'rabbit', {to}"));
+        assert_eq!(codes(load_with(&text, &[])), [code], "{to}");
+    }
+}
+
+#[test]
+fn exclusive_queue_names_its_loss() {
+    let from = "broker = 'rabbit', queue = 'q', declare = { exclusive = true }";
+    let config = valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
+    let losses = &config.routes[0].route.loss;
+    assert!(losses.iter().any(|loss| loss.name == "temporary-queue"));
+}

@@ -108,6 +108,7 @@ fn foreign_wildcards_in_a_nats_subject_get_a_correction() {
         ("plant/#", "plant.>"),
         ("plant.#", "plant.>"),
         ("plant.+", "plant.*"),
+        ("plant.*x", "plant.*"),
     ] {
         for keys in ["subject", "stream = 'S', subject", "bucket = 'B', watch"] {
             let warnings = diagnostics(source(&format!("{keys} = '{written}'"), ""));

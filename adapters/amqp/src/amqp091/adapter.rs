@@ -89,7 +89,12 @@ impl Adapter for Amqp091Broker {
             caps.filters.clear();
         }
         if let Some(queue) = &source.declare {
-            caps.is_temporary = source.exchange.is_some() && (queue.exclusive || queue.auto_delete);
+            if queue.exclusive || queue.auto_delete {
+                caps.is_temporary = source.exchange.is_some();
+                let detail = "the broker deletes the queue and its messages when the gateway \
+                              disconnects";
+                caps.losses.push(NamedLoss::new("temporary-queue", detail));
+            }
             if queue.dead_letter_exchange.is_some() {
                 caps.native_dead_letters = NativeDeadLetters::Yes;
             }

@@ -143,6 +143,13 @@ impl SourceConfig {
         check::length(section, "exchange", 1..=MAX_NAME, "E035", out);
         check_mode(self.topology, &["declare", "exchange"], section, out);
         check_wildcards(&self.topic, "topic", section, out);
+        check_queues(&self.topology(), section, out);
+        if self.exchange.as_deref() == Some("amq.direct") && self.topic.iter().all(|key| key == "#")
+        {
+            report!(out, warning "W022" at section.value("exchange"),
+                "`amq.direct` has no wildcards, so the binding key \"#\" matches only that text";
+                help: "list the routing keys in `from`, as in `topic = [\"orders\", \"stock\"]`");
+        }
         let is_server_named =
             self.queue.is_some() && matches!(self.topology(), Topology::Declare(_));
         if self.exchange.is_none() && section.has("topic") {
@@ -224,6 +231,12 @@ impl SinkConfig {
             check_wildcards(&bind.key, "bind.key", section, out);
         }
         self.check_destination(section, out);
+        check_queues(&self.topology(), section, out);
+        if let Some(queue) = self.fixed_queue().filter(|_| !self.mandatory) {
+            report!(out, warning "W023" at section.key("mandatory"),
+                "if queue `{queue}` is deleted, the broker confirms and discards every message";
+                help: "remove `mandatory = false`");
+        }
         if self.sink_durability == Some(Durability::Stored) && !self.persistent {
             report!(out, error "E041" at section.value("sink_durability"),
                 "the broker does not store a message that is not persistent";
@@ -251,6 +264,12 @@ impl SinkConfig {
                     "a route publishes either to a queue or to an exchange";
                     help: "remove `exchange`, or replace `queue` with \
                            `bind = {{ queue = {queue:?} }}`");
+            } else if let Some(properties) = &self.declare
+                && let (Some(_), Some(kind)) = (queue_kind(properties), &properties.kind)
+            {
+                report!(out, error "E008" at section.value("declare.type"),
+                    "{kind:?} is a queue type, but `declare` describes the exchange here";
+                    help: "set `type` to \"topic\", \"direct\", \"fanout\" or \"headers\"");
             }
         } else if queue.is_some() && self.topic.is_some() {
             report!(out, error "E045" at section.key("topic"),
@@ -305,10 +324,37 @@ fn check_mode(mode: Option<TopologyMode>, keys: &[&str], section: &Section, out:
     }
 }
 
-/// Warns of binding keys with the wildcards of MQTT or NATS, which AMQP takes literally.
+/// Reports the queue declarations that RabbitMQ always refuses.
+fn check_queues(topology: &Topology, section: &Section, out: &mut Diagnostics) {
+    for queue in topology.declared().iter().flat_map(|all| &all.queues) {
+        let name = &queue.name;
+        let may_exist = matches!(topology, Topology::IfMissing(_)) && name.starts_with("amq.gen-");
+        if name.starts_with("amq.") && !may_exist {
+            let key = ["bind.queue", "queue"]
+                .into_iter()
+                .find(|key| section.has(key));
+            report!(out, error "E035" at section.value(key.unwrap_or("topic")),
+                "the broker refuses to declare queue `{name}`, because `amq.` is a reserved prefix";
+                help: "choose another queue name; `amq.topic` and the like are exchanges");
+        }
+        let is_permanent = queue.durable && !queue.exclusive && !queue.auto_delete;
+        if queue.kind != QueueKind::Classic && !is_permanent {
+            report!(out, error "E056" at section.key("declare"),
+                "a quorum or stream queue must be durable, and cannot be exclusive or auto-delete";
+                help: "remove `durable`, `exclusive` and `auto_delete` from `declare`");
+        }
+    }
+}
+
+/// Warns of binding keys with commas or the wildcards of MQTT or NATS, which AMQP takes literally.
 fn check_wildcards(keys: &[String], path: &str, section: &Section, out: &mut Diagnostics) {
     for (index, key) in keys.iter().enumerate() {
-        if let Some(meant) = translate_wildcards(key) {
+        let list: Vec<_> = key.split(',').map(str::trim).collect();
+        if list.len() > 1 && !list.contains(&"") {
+            report!(out, warning "W022" at section.item(path, index),
+                "{key:?} is one binding key, because a comma does not separate keys";
+                help: "write a list: {list:?}");
+        } else if let Some(meant) = translate_wildcards(key) {
             report!(out, warning "W022" at section.item(path, index),
                 "binding key {key:?} has another protocol's wildcards, and matches only that text";
                 help: "write {meant:?}: `.` separates words, `*` is one word, `#` is any number");

@@ -76,7 +76,8 @@ async fn verify(
             Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
         }
         Fault::Refused { code: 404, .. } if topology.declares(object) => Ok(format!(
-            "{object} does not exist yet; the gateway declares it"
+            "{object} does not exist yet; the gateway declares it, for which the login needs the \
+             configure permission"
         )),
         Fault::Refused { code: 404, .. } => {
             let help = match object {

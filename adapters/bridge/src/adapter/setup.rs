@@ -160,7 +160,7 @@ pub struct JoinSetup {
     pub default: Option<&'static str>,
     /// Whether several routes can each read a copy of the same messages.
     pub has_copies: bool,
-    /// The extra keys of `from`.
+    /// The extra keys of `from` in routes to the gateway's own subscribers.
     pub source_keys: &'static [&'static str],
     /// Returns the extra keys of `to`, given `VALUE`. `None` if no route writes there.
     pub sink_keys: Option<fn(&str) -> Vec<String>>,

@@ -9,7 +9,7 @@ use super::mask::{is_secret, mask_urls};
 use super::reader::OWN;
 use super::schema::{self, KnownKey};
 use super::tree::Value;
-use super::{Diagnostics, nearest};
+use super::{Diagnostics, Section, nearest};
 
 /// The codes that [`invalid`](super::invalid) accepts are `E000` to `E099`.
 fn static_code(code: &str) -> &'static str {
@@ -19,11 +19,12 @@ fn static_code(code: &str) -> &'static str {
     known.map_or("E008", String::as_str)
 }
 
-/// Reports an invalid value. `schema` describes its key.
+/// Reports an invalid value. `schema` describes its key, and `guess` is its help from `legacy`.
 pub(super) fn report_value(
     problem: &Problem,
     culprit: &Culprit,
     schema: &Json,
+    guess: Option<&str>,
     out: &mut Diagnostics,
 ) {
     let key = culprit.keys.last().unwrap_or(&culprit.location.path);
@@ -39,7 +40,7 @@ pub(super) fn report_value(
             let subject = if culprit.is_item { "each item of " } else { "" };
             let found = culprit.value.type_name();
             let message = format!("{subject}`{key}` must be {expected}, but is {found}");
-            ("E005", message, type_help(key, culprit, schema))
+            ("E005", message, type_help(key, culprit, schema, guess))
         }
         Problem::Variant(variants) => {
             let text = culprit.value.scalar().unwrap_or_default();
@@ -73,13 +74,9 @@ fn with_description(help: String, schema: &Json) -> String {
 }
 
 /// Shows how to write the key, keeping the user's value where it can be converted.
-fn type_help(key: &str, culprit: &Culprit, schema: &Json) -> String {
-    match (key, &culprit.value) {
-        ("bind", Value::Integer(port)) => return format!("write `bind = \"127.0.0.1:{port}\"`"),
-        ("tls", Value::Bool(_)) if schema.get("required").is_none() => {
-            return "remove it; the scheme of `url` decides whether TLS is used".to_owned();
-        }
-        _ => {}
+fn type_help(key: &str, culprit: &Culprit, schema: &Json, guess: Option<&str>) -> String {
+    if let ("bind", Value::Integer(port)) = (key, &culprit.value) {
+        return format!("write `bind = \"127.0.0.1:{port}\"`");
     }
     let is_array_of_tables = schema["type"] == "array" && schema::table(schema).is_some();
     if is_array_of_tables && matches!(culprit.value, Value::Table(_)) {
@@ -89,9 +86,16 @@ fn type_help(key: &str, culprit: &Culprit, schema: &Json) -> String {
         );
     }
     let converted = convert(&culprit.value, schema).filter(|_| !culprit.is_item && !is_secret(key));
-    let value = converted.unwrap_or_else(|| schema::example(schema));
-    let help = format!("write `{key} = {value}`");
     let keys = Vec::from_iter(schema::properties(schema).map(|(key, _)| key.as_str()));
+    let may_be_empty = schema["type"] == "object" && schema["required"][0].is_null();
+    let help = match (converted, guess, &culprit.value) {
+        (Some(value), ..) => format!("write `{key} = {value}`"),
+        (None, Some(guess), _) => return guess.to_owned(),
+        // An empty table could turn on what `false` was meant to turn off.
+        (.., Value::Bool(false)) if schema["type"] == "object" => "remove it".to_owned(),
+        _ if may_be_empty && !keys.is_empty() => format!("write `{key} = {{}}`"),
+        _ => format!("write `{key} = {}`", schema::example(schema)),
+    };
     match keys.len() {
         0 | 1 => help,
         _ => format!("{help}; the keys of this table are {}", keys.join(", ")),
@@ -114,7 +118,9 @@ fn convert(value: &Value, schema: &Json) -> Option<String> {
         Some("integer") => text.parse::<i64>().ok().map(|number| number.to_string()),
         Some("number") => text.parse::<f64>().ok().map(|number| number.to_string()),
         Some("boolean") => match text.to_ascii_lowercase().as_str() {
-            "false" | "no" | "off" | "0" => Some("false".to_owned()),
+            "false" | "no" | "off" | "0" | "disabled" | "never" | "none" => {
+                Some("false".to_owned())
+            }
             _ => Some("true".to_owned()),
         },
         Some("array") => convert(value, &schema["items"]).map(|item| format!("[{item}]")),
@@ -170,9 +176,13 @@ pub(super) fn missing(key: &str, schema: &Json) -> String {
 pub(super) fn misplaced(
     key: &str,
     table: &str,
-    section: &str,
+    section: &Section,
     known: &[KnownKey],
 ) -> Option<String> {
+    let (protocol, section) = (section.protocol, &*section.kind);
+    let is_end = |table: &str| table.starts_with("route.");
+    // The protocol of one end of a route says nothing about the other end.
+    let protocol_at = |target: &str| protocol.filter(|_| !is_end(section) || !is_end(target));
     let matching = || known.iter().filter(|known| known.key == key);
     let elsewhere = || matching().filter(|known| known.table != table);
     let mut targets = Vec::from_iter(elsewhere().filter(|known| known.protocol == Some(OWN)));
@@ -190,24 +200,42 @@ pub(super) fn misplaced(
             let protocols = protocols.join(", ");
             return Some(format!("remove it; it applies only to {protocols}"));
         }
-        targets = elsewhere().collect();
+        let fits = |known: &&KnownKey| {
+            let protocols = known.protocol.zip(protocol_at(&known.table));
+            protocols.is_none_or(|(theirs, ours)| theirs == ours)
+        };
+        targets = elsewhere().filter(fits).collect();
         let is_near = |known: &&KnownKey| known.table.split('.').next() == table.split('.').next();
         if targets.iter().any(is_near) {
             targets.retain(is_near);
         }
     }
-    let mut places: Vec<String> = Vec::new();
-    for KnownKey { table, .. } in targets {
+    let (mut places, mut otherwise) = (Vec::new(), "");
+    for KnownKey { table, .. } in targets.iter().copied() {
         let is_repeated = matching().any(|known| known.table == *table && known.repeated);
-        let place = match table.split_once('.') {
+        let nest = |inner: String, key: &str| format!("{key} = {{ {inner} }}");
+        let mut place = match table.split_once('.') {
             _ if table.is_empty() => "the top of the file, above the first table".to_owned(),
             _ if !is_repeated => format!("the table `[{table}]`"),
-            Some((outer, inner)) => format!("`{inner} = {{ ... }}` in the `[[{outer}]]` table"),
+            Some((outer, inner)) => {
+                let inner = inner.rsplit('.').fold("...".to_owned(), nest);
+                format!("`{inner}` in the `[[{outer}]]` table")
+            }
             None => format!("the `[[{table}]]` table itself"),
         };
+        let owners = targets.iter().filter(|known| known.table == *table);
+        let owners = owners.map(|known| known.protocol.filter(|owner| *owner != OWN));
+        if let Some(mut owners) = owners.collect::<Option<Vec<_>>>()
+            && (is_end(table) || protocol.is_none())
+        {
+            owners.dedup();
+            place = format!("{place} if that uses {}", owners.join(" or "));
+            otherwise = "; otherwise remove it";
+        }
         if !places.contains(&place) {
             places.push(place);
         }
     }
-    matches!(places.len(), 1..=3).then(|| format!("move it to {}", places.join(" or ")))
+    matches!(places.len(), 1..=3)
+        .then(|| format!("move it to {}{otherwise}", places.join(", or to ")))
 }

@@ -10,10 +10,17 @@ use super::{Diagnostics, Section};
 use crate::report;
 
 const NO_RETRY_BUDGET: &str = "retries are limited by backoff and the circuit breaker";
+const USE_TOPIC: &str = "rename it to `topic`";
 const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.log]`";
+const USE_DECLARE: &str = "write `declare = {}`, or `topology = \"off\"` to declare nothing";
 const FIXED: &str = "this limit is now fixed";
 const FIXED_KEEPALIVE: &str = "TCP keepalive is always on, with three probes 5 s apart";
 const SYSTEM_DEFAULT: &str = "sockets use the setting of the operating system";
+
+const AMQP: &[&str] = &["amqp091", "amqp10"];
+
+/// The names that other tools use for a broker's `url`, separated by spaces.
+pub const URL_GUESSES: &str = "address addresses server servers uris endpoint connection_string";
 
 /// The rows apply in order. Each names a table and a dotted key path within that table.
 #[rustfmt::skip]
@@ -113,27 +120,66 @@ const ROWS: &[Row] = &[
     row("route.from", "filter", Renamed("topic")).only(&["weida"]),
 
     // Common guesses
-    row("broker", "address", Mistake("rename it to `url`, and start the value with a scheme")),
+    row("broker", URL_GUESSES, Mistake("rename it to `url`, and start the value with a scheme")),
     row("", "log_level", Mistake(USE_LOG_LEVEL)),
     row("gateway", "log_level", Mistake(USE_LOG_LEVEL)),
     row("admin", "port", Mistake("replace it with `bind = \"127.0.0.1:PORT\"`")),
-    row("broker", "vhost", Mistake("remove it, and append `/` and the virtual host to `url`")),
     row("route", "disabled", Mistake("replace it with `enabled = false`")),
-    row("broker", "user", Mistake("rename it to `username`")),
+    row("broker", "user remote_username login", Mistake("rename it to `username`")),
     row("broker", "type", Mistake("remove it; the scheme of `url` selects the protocol")),
     row("listener", "address", Mistake("rename it to `bind`")),
     row("listener", "type", Mistake("rename it to `protocol`")),
-    row("route", "source", Mistake("rename it to `from`")),
-    row("route", "sink", Mistake("rename it to `to`")),
-    row("route", "destination", Mistake("rename it to `to`")),
+    row("route", "source input inputs", Mistake("rename it to `from`")),
+    row("route", "sink destination output", Mistake("rename it to `to`")),
     row("route", "guarantee", Mistake("rename it to `delivery`")),
     row("route", "best_effort", Mistake("replace it with `delivery = \"at-most-once\"`")),
     row("route", "complete_at", Mistake("rename it to `ack_on`")),
     row("route", "loop_guard", Mistake("rename it to `allow_cycle`")),
-    row("route", "confirm_timeout", Mistake("rename it to `attempt_timeout`")),
-    row("route", "publish_timeout", Mistake("rename it to `attempt_timeout`")),
+    row("route", "confirm_timeout publish_timeout", Mistake("rename it to `attempt_timeout`")),
     row("route", "max_pending_requests", Mistake("rename it to `max_pending_replies`")),
     row("route", "ordered", Mistake("replace it with `ordering = \"total\"`")),
+    row("route", "dead_letter", Mistake("write `dead_letter = { to = \"store\" }`; `to` may also be \"discard\", or a table like the route's `to`")),
+    row("route.dead_letter", "broker queue exchange topic subject", Mistake("name the destination like that of a route: `dead_letter = { to = { broker = \"NAME\", ... } }`")),
+
+    // Keys of Mosquitto bridges, RabbitMQ shovels, Vector and client libraries
+    row("broker", "pass passwd remote_password", Mistake("replace it with `password_env`, the name of an environment variable that holds the password")),
+    row("broker", "ca_file cafile bridge_cafile cacertfile", Mistake("rename it to `tls.ca_file`")),
+    row("broker", "certfile bridge_certfile", Mistake("rename it to `tls.cert_file`")),
+    row("broker", "keyfile bridge_keyfile", Mistake("rename it to `tls.key_file`")),
+    row("broker.tls", "crt_file", Mistake("rename it to `cert_file`")),
+    row("broker", "tls ssl use_tls", Mistake("remove it; for TLS, write `mqtts://` as the scheme of `url`")).only(&["mqtt"]),
+    row("broker", "tls ssl use_tls", Mistake("remove it; for TLS, write `amqps://` as the scheme of `url`")).only(AMQP),
+    row("broker", "tls ssl use_tls", Mistake("remove it; for TLS, write `tls://` as the scheme of `url`")).only(&["nats"]),
+    row("broker", "tls ssl use_tls", Mistake("remove it; ZeroMQ encrypts with `curve`, not with TLS")).only(&["zmq"]),
+    row("broker", "restart_timeout reconnect_delay reconnect-delay", Mistake("rename it to `reconnect.min`, and write a unit, as in \"5s\"")),
+    row("broker", "keepalive keepalive_interval", Mistake("rename it to `mqtt.keep_alive`, and write a unit, as in \"60s\"")).only(&["mqtt"]),
+    row("broker", "cleansession clean_session", Mistake("rename it to `mqtt.clean_start`")).only(&["mqtt"]),
+    row("broker.mqtt", "cleansession clean_session", Mistake("rename it to `clean_start`")).only(&["mqtt"]),
+    row("broker", "clientid remote_clientid", Mistake("rename it to `mqtt.client_id`")).only(&["mqtt"]),
+    row("broker", "protocol_version bridge_protocol_version", Mistake("replace it with `mqtt.version = \"5\"` or `mqtt.version = \"3.1.1\"`")).only(&["mqtt"]),
+    row("broker", "vhost virtual_host", Mistake("remove it, and append `/` and the virtual host to `url`")).only(AMQP),
+    row("route", "ack_mode ack-mode acknowledgements", Mistake("replace it with `delivery = \"at-least-once\"` or `delivery = \"at-most-once\"`")),
+    row("route.buffer", "type", Mistake("remove it; for a buffer on disk, add `overflow = \"spill\"` to the `[[route]]` table")),
+    row("route.buffer", "when_full", Mistake("rename it to `overflow`, and move it to the `[[route]]` table itself")),
+    row("route.buffer", "max_events", Mistake("rename it to `messages`")),
+    row("route.buffer", "max_size", Mistake("rename it to `bytes`, and write a unit, as in \"64MiB\"")),
+    row("route.from", "topics filters subject subjects routing_key", Mistake(USE_TOPIC)).only(&["mqtt", "zmq", "weida"]),
+    row("route.from", "topics filter filters subject routing_key routing_keys binding_key", Mistake("rename it to `topic`, and name the exchange to bind to in `exchange`")).only(&["amqp091"]),
+    row("route.from", "topic topics filter filters subject routing_key", Mistake("remove it, and name the source in `address` or `queue`")).only(&["amqp10"]),
+    row("route.from", "topics filter filters subjects routing_key", Mistake("rename it to `subject`")).only(&["nats"]),
+    row("route.to", "routing_key", Mistake("rename it to `subject`")).only(&["nats"]),
+    row("route.to", "subject routing_key", Mistake(USE_TOPIC)),
+    row("route.from", "prefetch_count prefetch-count", Mistake("rename it to `prefetch`")).only(&["amqp091"]),
+    row("route.from", "prefetch prefetch_count prefetch-count", Mistake("rename it to `credit`")).only(&["amqp10"]),
+    row("route.from", "queue_type", Mistake("rename it to `type`, inside `declare = { ... }`")).only(&["amqp091"]),
+    row("route.to", "exchange_type queue_type", Mistake("rename it to `type`, inside `declare = { ... }`")).only(&["amqp091"]),
+    row("route.from", "declare", Mistake(USE_DECLARE)).only(&["amqp091"]),
+    row("route.to", "declare", Mistake(USE_DECLARE)).only(&["amqp091"]),
+    row("route.from", "jetstream", Mistake("replace it with `stream`, the name of the stream")).only(&["nats"]),
+    row("route.from", "durable durable_name", Mistake("replace it with `consumer`, the name of the durable consumer")).only(&["nats"]),
+    row("route.from", "queue_group", Mistake("rename it to `queue`")).only(&["nats"]),
+    row("route.to", "jetstream", Mistake("replace it with `expect_stream`, the name of the stream")).only(&["nats"]),
+    row("route.to", "stream", Mistake("rename it to `expect_stream`")).only(&["nats"]),
 ];
 
 /// One difference between an earlier version of the configuration and this one.
@@ -143,7 +189,7 @@ pub struct Row {
     pub table: &'static str,
     /// The protocols that the row applies to. Empty for all.
     pub protocols: &'static [&'static str],
-    /// The dotted path of the key within the table.
+    /// The dotted path of the key within the table. A [`Mistake`] may list several, with spaces.
     pub key: &'static str,
     /// What happens to the key.
     pub change: Change,
@@ -158,7 +204,7 @@ pub enum Change {
     Value(&'static str, &'static str),
     /// Removes the key with warning W020, which gives this reason.
     Obsolete(&'static str),
-    /// Nothing. The key was never valid, and its error E003 has this help.
+    /// Nothing. If the key is unknown or has the wrong type, its error has this help.
     Mistake(&'static str),
 }
 
@@ -176,6 +222,11 @@ impl Row {
     const fn only(self, protocols: &'static [&'static str]) -> Self {
         Self { protocols, ..self }
     }
+
+    fn applies(&self, table: &str, protocol: Option<&str>) -> bool {
+        let is_listed = protocol.is_some_and(|protocol| self.protocols.contains(&protocol));
+        self.table == table && (self.protocols.is_empty() || is_listed)
+    }
 }
 
 /// Returns every row, for the reference.
@@ -191,14 +242,13 @@ pub fn rows() -> &'static [Row] {
 pub fn upgrade(
     section: &Section,
     table: &str,
-    protocol: Option<&str>,
+    protocol: Option<&'static str>,
     out: &mut Diagnostics,
 ) -> Section {
     let mut section = section.clone();
-    for row in ROWS.iter().filter(|row| row.table == table) {
-        let applies = row.protocols.is_empty()
-            || protocol.is_some_and(|protocol| row.protocols.contains(&protocol));
-        if !applies || section.table.find(row.key).is_none() {
+    section.protocol = protocol;
+    for row in ROWS.iter().filter(|row| row.applies(table, protocol)) {
+        if section.table.find(row.key).is_none() {
             continue;
         }
         match row.change {
@@ -224,10 +274,12 @@ pub(super) fn top_level_name(key: &str) -> &str {
     renamed.unwrap_or(key)
 }
 
-/// Returns the help for an unknown key that is a common guess.
-pub(super) fn help_for(table: &str, key: &str) -> Option<&'static str> {
-    ROWS.iter().find_map(|row| match row.change {
-        Mistake(help) if row.table == table && row.key == key => Some(help),
+/// Returns the help for a key that is a common guess.
+pub(super) fn help_for(table: &str, key: &str, protocol: Option<&str>) -> Option<&'static str> {
+    let table = table.replace("route.dead_letter.to", "route.to");
+    let mut rows = ROWS.iter().filter(|row| row.applies(&table, protocol));
+    rows.find_map(|row| match row.change {
+        Mistake(help) if row.key.split(' ').any(|guess| guess == key) => Some(help),
         _ => None,
     })
 }

@@ -90,7 +90,9 @@ impl Reader {
             })
         });
         let (Problem::Missing(first), Value::Table(table)) = (problem, &culprit.value) else {
-            return advice::report_value(problem, culprit, schema, out);
+            let Section { kind, protocol, .. } = &self.section;
+            let guess = legacy::help_for(kind, &culprit.keys.join("."), *protocol);
+            return advice::report_value(problem, culprit, schema, guess, out);
         };
         // Serde names only the first missing key. The schema has the others.
         let schema = schema::table(schema).unwrap_or(schema);
@@ -144,9 +146,11 @@ impl Reader {
                 }
             } else if !progress.secrets.contains(&id(&entry.node)) {
                 let (help, meant) = self.unknown_key_help(entry, table, path, fields);
+                let secret = meant.as_deref() == Some("password_env");
                 misspelled.extend(meant.map(|key| join(&self.section.path, &join(path, &key))));
                 let location = Location {
                     written: entry.written.clone(),
+                    secret,
                     ..Location::new(&entry.origin, join(&self.section.path, &key_path))
                 };
                 let is_override = entry.origin.is_env();
@@ -165,8 +169,8 @@ impl Reader {
         fields: &[&str],
     ) -> (String, Option<String>) {
         let kind = join(&self.section.kind, path);
-        if let Some(help) = legacy::help_for(&kind, &entry.key) {
-            return (help.to_owned(), None);
+        if let Some(help) = legacy::help_for(&kind, &entry.key, self.section.protocol) {
+            return (help.to_owned(), help.split('`').nth(1).map(str::to_owned));
         }
         let known = self.known_keys.get_or_init(|| self.list_known_keys());
         let own = known.iter().filter(|known| known.protocol == Some(OWN));
@@ -179,7 +183,7 @@ impl Reader {
         if let Some(key) = nearest(&entry.key, candidates) {
             return (format!("did you mean `{key}`?"), Some(key.to_owned()));
         }
-        let misplaced = |key: &str| advice::misplaced(key, &kind, &self.section.kind, known);
+        let misplaced = |key: &str| advice::misplaced(key, &kind, &self.section, known);
         // A key may be both misspelled and outside its nested table.
         let help = misplaced(&entry.key).or_else(|| {
             let mut keys = nested.iter().map(|known| known.key.as_str());

@@ -64,6 +64,8 @@ pub struct Section {
     pub(super) path: Arc<str>,
     /// The path without them: `route.from`.
     pub(super) kind: Arc<str>,
+    /// The protocol that [`upgrade`](super::legacy::upgrade) was given, which advice must fit.
+    pub(super) protocol: Option<&'static str>,
     pub(super) context: Arc<Context>,
 }
 
@@ -172,6 +174,7 @@ impl Section {
             origin: self.key(path).origin,
             path: join(&self.path, path).into(),
             kind: join(&self.kind, path).into(),
+            protocol: self.protocol,
             context: Arc::clone(&self.context),
         }
     }

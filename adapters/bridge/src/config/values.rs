@@ -15,7 +15,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use super::invalid;
-use super::units::{GIB, MIB, UnitError, YEAR, format_size, parse_duration, parse_size};
+use super::units::{
+    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_duration,
+    parse_size,
+};
 
 /// Implements `JsonSchema` with a schema that is always inlined.
 macro_rules! schema {
@@ -96,6 +99,8 @@ struct Notation {
     format: fn(u64) -> String,
     /// The amounts that a bare number most likely counts, best guess first.
     guesses: &'static [u64],
+    /// The starts of misspelled units in lower case, with their amounts. A space ends the unit.
+    prefixes: &'static [(&'static [&'static str], u64)],
     units: &'static str,
 }
 
@@ -103,6 +108,12 @@ const SIZE: Notation = Notation {
     parse: parse_size,
     format: format_size,
     guesses: &[1, MIB, GIB],
+    prefixes: &[
+        (&["b ", "byte"], 1),
+        (&["k"], KIB),
+        (&["m ", "mb", "mi", "meg"], MIB),
+        (&["g"], GIB),
+    ],
     units: "B, KiB, MiB and GiB",
 };
 
@@ -116,9 +127,33 @@ const DURATION: Notation = Notation {
         YEAR => "365days".to_owned(),
         _ => humantime::format_duration(Duration::from_millis(millis)).to_string(),
     },
-    guesses: &[1000, 1],
+    guesses: &[SECOND, 1],
+    prefixes: &[
+        (&["ms", "mil"], 1),
+        (&["s"], SECOND),
+        (&["m ", "min"], MINUTE),
+        (&["h"], HOUR),
+        (&["d"], DAY),
+    ],
     units: "ms, s, m, h and d",
 };
+
+impl Notation {
+    /// Returns the amounts that an invalid `text` may stand for, best guess first.
+    fn guess(&self, text: &str) -> Vec<u64> {
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let unit = format!("{} ", text[number.len()..].to_lowercase());
+        let is_meant = |starts: &[&str]| starts.iter().any(|start| unit.starts_with(start));
+        let named = self.prefixes.iter().filter(|(starts, _)| is_meant(starts));
+        let bare = self.guesses.iter().filter(|_| number == text);
+        let amount = |factor: &u64| {
+            let amount = number.trim().parse::<f64>().ok()? * *factor as f64;
+            (amount >= 0.0 && amount.fract() == 0.0).then_some(amount as u64)
+        };
+        let factors = named.map(|(_, factor)| factor).chain(bare);
+        factors.filter_map(amount).collect()
+    }
+}
 
 /// Reads a string with a unit as an amount from `MIN` to `MAX`.
 struct Amount<const MIN: u64, const MAX: u64>(Notation);
@@ -139,21 +174,23 @@ impl<const MIN: u64, const MAX: u64> Visitor<'_> for Amount<MIN, MAX> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<u64, E> {
-        let Notation { guesses, units, .. } = self.0;
+        let units = self.0.units;
         let quoted = |amount: u64| format!("\"{}\"", (self.0.format)(amount));
         match (self.0.parse)(text) {
             Ok(amount) if (MIN..=MAX).contains(&amount) => Ok(amount),
-            Ok(amount) => {
+            // `M` parses as months, but stands for minutes where months are out of range.
+            Ok(amount) if !text.ends_with('M') => {
                 let bounds = [MIN, MAX].map(quoted);
                 Err(out_of_range(format!("{text:?}"), bounds, amount < MIN))
             }
-            Err(error) => {
-                let digits = text.split(|letter: char| !letter.is_ascii_digit()).next();
-                let number: u64 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(1);
-                let mut amounts = guesses.iter().map(|unit| number.saturating_mul(*unit));
-                let guess = amounts.find(|amount| (MIN..=MAX).contains(amount));
-                let guess = quoted(guess.unwrap_or_else(|| number.clamp(MIN, MAX)));
-                let help = format!("write a unit, as in `$KEY = {guess}`; the units are {units}");
+            result => {
+                let error = result.err().unwrap_or(UnitError::Malformed("duration"));
+                let mut guesses = self.0.guess(text.trim()).into_iter();
+                let help = match guesses.find(|amount| (MIN..=MAX).contains(amount)) {
+                    Some(guess) => format!("write `$KEY = {}`", quoted(guess)),
+                    None => format!("write a value from {} to {}", quoted(MIN), quoted(MAX)),
+                };
+                let help = format!("{help}; the units are {units}");
                 Err(invalid(
                     "E006",
                     format!("`$KEY` is {text:?}: {error}"),

@@ -45,7 +45,7 @@ pub(crate) fn check_all(
             let message = format!("{text:?} is listed twice, which has no effect");
             out.warning("W015", location, message, "remove one of them");
         } else {
-            warn_of_foreign_wildcards(text, &[], &location, out);
+            warn_of_literal_text(text, &location, out);
             valid.push(text.clone());
         }
     }
@@ -54,9 +54,37 @@ pub(crate) fn check_all(
 
 /// Returns the advice for a text that is not a filter.
 pub(crate) fn help_for_invalid(text: &str) -> String {
-    match translate_wildcards(text) {
+    list_help(text).unwrap_or_else(|| match translate_wildcards(text) {
         Some(corrected) => format!("write {corrected:?}: {SYNTAX}"),
         None => SYNTAX.to_owned(),
+    })
+}
+
+/// Returns the advice for several filters in one text.
+fn list_help(text: &str) -> Option<String> {
+    let list: Vec<_> = text.split(',').map(str::trim).collect();
+    (list.len() > 1 && !list.contains(&"")).then(|| format!("write a list: {list:?}"))
+}
+
+/// Warns of a source's filter with a comma, `*` or `>`, which MQTT takes literally.
+fn warn_of_literal_text(text: &str, location: &Location, out: &mut Diagnostics) {
+    if let Some(help) = list_help(text) {
+        report!(out, warning "W022" at location,
+            "{text:?} is one filter, because a comma does not separate filters"; help: "{help}");
+    } else if text.contains(['*', '>']) && translate_wildcards(text).is_none() {
+        let widen = |level| {
+            if str::contains(level, ['*', '>']) {
+                "+"
+            } else {
+                level
+            }
+        };
+        let widened = text.split('/').map(widen).collect::<Vec<_>>().join("/");
+        report!(out, warning "W022" at location,
+            "MQTT matches `*` and `>` in {text:?} literally, and has no wildcard for part of a level";
+            help: "write {widened:?} to match the whole level, or list each topic");
+    } else {
+        warn_of_foreign_wildcards(text, &[], location, out);
     }
 }
 

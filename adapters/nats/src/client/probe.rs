@@ -182,15 +182,27 @@ impl Server {
     async fn destination(&self, name: &str, route: &Route) -> Result<Finding, ApiError> {
         let published = published_subjects(route);
         let Some(stream) = self.stream(name).await? else {
-            let create = create_stream(name, &published);
-            return Ok(problem(
-                format!("stream `{name}` does not exist"),
-                format!("create it with {create}, or correct `expect_stream`"),
-            ));
+            let help = match published.iter().all(|subject| has_prefix(subject)) {
+                true => format!(
+                    "create it with {}, or correct `expect_stream`",
+                    create_stream(name, &published)
+                ),
+                false => format!(
+                    "a stream's subjects cannot start with a wildcard: set `subject = \
+                     \"{name}.{{topic}}\"` in `to`, and run {}",
+                    create_stream(name, &[format!("{name}.>")])
+                ),
+            };
+            return Ok(problem(format!("stream `{name}` does not exist"), help));
         };
+        // The last wildcard of an MQTT or AMQP filter also matches its parent.
+        let captures_some = published
+            .iter()
+            .flat_map(|subject| [subject.as_str(), subject.trim_end_matches(".>")])
+            .any(|subject| uncaptured(name, &stream, &[subject.to_owned()]).is_none());
         Ok(match uncaptured(name, &stream, &published) {
-            None => Ok(format!("stream `{name}` exists")),
-            Some(error) => Err(error),
+            Some(error) if !captures_some => Err(error),
+            _ => Ok(format!("stream `{name}` exists")),
         })
     }
 
@@ -291,11 +303,15 @@ fn api_failure(error: ApiError) -> Finding {
     Err(ComponentError::from(Disconnect::from(error)).with_help(help))
 }
 
+/// Returns whether a stream can have `subject`. One that overlaps the JetStream API is rejected.
+fn has_prefix(subject: &str) -> bool {
+    !subject.starts_with(['*', '>'])
+}
+
 /// Returns the command that creates a stream for `subjects`.
 fn create_stream(name: &str, subjects: &[String]) -> String {
-    // A stream that overlaps the JetStream API is rejected.
-    let has_prefix = |subject: &String| !subject.starts_with(['*', '>']);
-    let subjects = match !subjects.is_empty() && subjects.iter().all(has_prefix) {
+    let subjects = match !subjects.is_empty() && subjects.iter().all(|subject| has_prefix(subject))
+    {
         true => subjects.join(","),
         false => "SUBJECTS".to_owned(),
     };
@@ -317,22 +333,50 @@ fn uncaptured(name: &str, stream: &Value, subjects: &[String]) -> Option<Compone
     )))
 }
 
-/// Returns filters that together match every subject that a route can publish to.
+/// Returns the patterns of the subjects that a route publishes to.
 fn published_subjects(route: &Route) -> Vec<String> {
-    let template = route.topic.as_str();
-    let Some(start) = template.find('{') else {
-        return vec![template.to_owned()];
-    };
-    let prefix = &template[..template[..start].rfind('.').map_or(0, |dot| dot + 1)];
-    let translate = |filter: &String| route.source_syntax.filter_to(&NATS, filter).ok();
-    let topics: Option<Vec<String>> = route.filters.iter().map(translate).collect();
-    match topics.filter(|topics| !topics.is_empty() && &template[prefix.len()..] == "{topic}") {
-        Some(topics) => topics
-            .iter()
-            .map(|topic| format!("{prefix}{topic}"))
-            .collect(),
-        None => vec![format!("{prefix}>")],
+    let mut subjects = Vec::new();
+    let everything = route.filters.is_empty().then_some("");
+    for filter in route.filters.iter().map(String::as_str).chain(everything) {
+        let subject = published_subject(route, filter);
+        subjects.extend((!subjects.contains(&subject)).then_some(subject));
     }
+    subjects
+}
+
+/// Applies the route's template to one filter of its source. An empty filter matches everything.
+fn published_subject(route: &Route, filter: &str) -> String {
+    let source = route.source_syntax;
+    let [one, rest] = source.wildcards();
+    let is_mapped = route.topic_mapping != weida_bridge::TopicMapping::default();
+    // `Space::filter_to` would widen `plant/#` to `>`, because it also matches `plant`.
+    let translate = |level: &str| match Some(level) {
+        wildcard if wildcard == rest || filter.is_empty() => ">".to_owned(),
+        // The `nats-server` mapping turns a dot or an empty level into other tokens.
+        _ if is_mapped && (level.is_empty() || level.contains(['.', '%'])) => ">".to_owned(),
+        wildcard if wildcard == one => "*".to_owned(),
+        _ => source
+            .name_to(&NATS, level)
+            .unwrap_or_else(|_| "*".to_owned()),
+    };
+    let mut is_placeholder = false;
+    let is_separator = |symbol: char| {
+        is_placeholder = symbol == '{' || is_placeholder && symbol != '}';
+        symbol == '.' && !is_placeholder
+    };
+    let mut tokens = Vec::new();
+    for segment in route.topic.as_str().split(is_separator) {
+        match segment {
+            "{topic}" => tokens.extend(source.split(filter).map(translate)),
+            "{rest}" => tokens.push(">".to_owned()),
+            _ if segment.contains('{') => tokens.push("*".to_owned()),
+            _ => tokens.push(segment.to_owned()),
+        }
+    }
+    if let Some(last) = tokens.iter().position(|token| token == ">") {
+        tokens.truncate(last + 1);
+    }
+    tokens.join(".")
 }
 
 #[cfg(test)]
@@ -345,12 +389,14 @@ mod tests {
     fn published_subjects_follow_the_template_and_the_source() {
         for (template, expected) in [
             ("jobs", "jobs"),
-            ("{topic}", "plant.*"),
-            ("in.{topic}", "in.plant.*"),
-            ("in.hall{1}.temp", "in.>"),
+            ("{topic}", "plant.*.>"),
+            ("in.{topic}.raw", "in.plant.*.>"),
+            ("in.hall{1}.temp", "in.*.temp"),
+            ("in.{meta.site}.{rest}", "in.*.>"),
         ] {
             let route = Route {
-                filters: vec!["plant.*".to_owned()],
+                filters: vec!["plant/+/#".to_owned()],
+                source_syntax: &weida_bridge::names::syntax::MQTT,
                 ..Route::new("r".into(), Template::parse(template, &NATS).unwrap())
             };
             assert_eq!(published_subjects(&route), [expected], "{template}");

@@ -11,7 +11,7 @@ use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
 use weida_bridge::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR};
 use weida_bridge::report;
 
-use super::subject::translate_foreign_wildcards;
+use super::subject::{list_help, translate_foreign_wildcards, widen_partial_wildcards};
 use super::{check_bucket, check_name};
 use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};
@@ -249,7 +249,18 @@ impl SourceConfig {
             ("watch", self.watch.as_slice()),
         ] {
             for (index, subject) in subjects.iter().enumerate() {
-                let Some(corrected) = translate_foreign_wildcards(subject.as_str()) else {
+                let text = subject.as_str();
+                if let Some(help) = list_help(text).filter(|_| key != "watch") {
+                    report!(out, warning "W022" at section.item(key, index),
+                        "{text:?} is one subject, because a comma does not separate subjects";
+                        help: "{help}");
+                    continue;
+                }
+                let (corrected, mistake) = if let Some(meant) = translate_foreign_wildcards(text) {
+                    (meant, "uses the wildcard syntax of another protocol")
+                } else if let Some(widened) = widen_partial_wildcards(text) {
+                    (widened, "has a wildcard inside a token")
+                } else {
                     continue;
                 };
                 let mut help = format!("write {corrected:?}");
@@ -257,8 +268,7 @@ impl SourceConfig {
                     help += ", and add `allow_system = true` to `from`";
                 }
                 report!(out, warning "W022" at section.item(key, index),
-                    "\"{subject}\" uses the wildcard syntax of another protocol, which NATS \
-                     matches literally"; help: "{help}");
+                    "\"{subject}\" {mistake}, which NATS matches literally"; help: "{help}");
             }
         }
     }

@@ -16,7 +16,7 @@ impl<'de> Deserialize<'de> for Subject {
             let help = "write tokens without spaces and separate them with dots; `*` matches one \
                         token, and `>` at the end matches the rest, as in \"plant.*.temp\"";
             let message = format!("{text:?} is not a valid NATS subject");
-            invalid("E035", message, help)
+            invalid("E035", message, list_help(&text).as_deref().unwrap_or(help))
         })
     }
 }
@@ -49,6 +49,21 @@ impl<'de> Deserialize<'de> for QueueGroup {
             invalid("E035", message, "write one word without spaces")
         })
     }
+}
+
+/// Returns the advice for several subjects in one text.
+pub(super) fn list_help(text: &str) -> Option<String> {
+    let list: Vec<_> = text.split(',').map(str::trim).collect();
+    (list.len() > 1 && !list.contains(&"")).then(|| format!("write a list: {list:?}"))
+}
+
+/// Replaces each token that has a wildcard among other characters with `*`, if there is one.
+pub(super) fn widen_partial_wildcards(subject: &str) -> Option<String> {
+    let is_partial = |token: &str| token.len() > 1 && token.contains(['*', '>']);
+    let tokens = subject
+        .split('.')
+        .map(|token| if is_partial(token) { "*" } else { token });
+    Some(tokens.collect::<Vec<_>>().join(".")).filter(|widened| widened != subject)
 }
 
 /// Translates a filter that uses the wildcards of MQTT or AMQP, or slashes between wildcards.

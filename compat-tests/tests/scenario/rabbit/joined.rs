@@ -102,7 +102,7 @@ pub(super) async fn scenario_20_what_the_broker_denies_concerns_one_route(
     let routes = r#"
 [[route]]
 name = "denied"
-from = { broker = "rabbit", queue = "amq.denied", topology = "declare" }
+from = { broker = "rabbit", queue = "amq.gen-denied" }
 to = { broker = "rabbit", exchange = "", routing_key = "passed" }
 [[route]]
 name = "allowed"

@@ -112,11 +112,23 @@ impl RouteView {
         let (running, config) = (state.routes(), state.config());
         let disabled = config.iter().flat_map(|config| &config.disabled_routes);
         let running = running.iter().map(|route| Self::of(state, route, now));
-        running.chain(disabled.map(Self::disabled)).collect()
+        running
+            .chain(disabled.map(|config| Self::disabled(state, config)))
+            .collect()
+    }
+
+    /// Describes a disabled route. Its `reason` has the number of its stored messages.
+    fn disabled(state: &State, config: &RouteConfig) -> Self {
+        let mut orphans = state.orphans().into_iter();
+        let stored = orphans.find(|(name, _)| name == config.route.id.as_str());
+        Self {
+            reason: stored.map(|(_, text)| text),
+            ..Self::configured(config)
+        }
     }
 
     /// Describes a route from its configuration alone.
-    fn disabled(config: &RouteConfig) -> Self {
+    fn configured(config: &RouteConfig) -> Self {
         let route = &config.route;
         Self {
             name: route.id.as_str().to_owned(),
@@ -177,7 +189,7 @@ impl RouteView {
             delivered_per_second: rate.delivered,
             latency_p50_seconds: latency(0.5),
             latency_p99_seconds: latency(0.99),
-            ..Self::disabled(route.config())
+            ..Self::configured(route.config())
         }
     }
 }
@@ -239,7 +251,7 @@ pub(in crate::admin) async fn one(
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Problem> {
     if let Some(disabled) = find_disabled(&state, &name) {
-        return Ok(Json(RouteView::disabled(&disabled)));
+        return Ok(Json(RouteView::disabled(&state, &disabled)));
     }
     let route = find(&state, &name)?;
     Ok(Json(RouteView::of(&state, &route, Instant::now())))

@@ -22,15 +22,23 @@ pub(super) fn print(diagnostics: &Diagnostics, plan: &Plan) {
             _ if diagnostic.path.starts_with("admin") => {
                 "  help: pass a loopback address, such as 127.0.0.1:7481".to_owned()
             }
+            _ if help.starts_with("write a list") => {
+                "  help: repeat --topic for each filter".to_owned()
+            }
             _ if help.contains("password_env") => {
                 let [from, to] = [Side::From, Side::To].map(Side::password_variable);
                 format!("  help: put the source's password in {from}, or the destination's in {to}")
             }
-            _ if help.contains(" = ") => {
-                format!("  help, in terms of a configuration file: {help}")
-            }
-            _ => format!("  help: {help}"),
+            _ => help_line(help),
         });
+    }
+}
+
+/// Formats advice that may name the keys of a configuration file.
+pub(super) fn help_line(help: &str) -> String {
+    match help.contains(" = ") {
+        true => format!("  help, in terms of a configuration file: {help}"),
+        false => format!("  help: {help}"),
     }
 }
 

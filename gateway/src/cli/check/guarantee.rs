@@ -21,7 +21,17 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
             )
         }
     };
-    format!("route {}: {delivery}; {}", spec.route.id, ordering(config))
+    // A temporary queue without a binding is not `is_temporary`, but is deleted all the same.
+    let mut losses = spec.source.losses.iter();
+    let gap = match spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
+        true => ", but messages published while the gateway is disconnected are missed",
+        false => "",
+    };
+    format!(
+        "route {}: {delivery}{gap}; {}",
+        spec.route.id,
+        ordering(config)
+    )
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {

@@ -58,7 +58,12 @@ impl Member {
     fn source(&self) -> End {
         let field = self.broker.setup().join.field;
         let reads = (!self.reads.is_empty()).then(|| (field, self.reads.clone()));
-        let mut end = self.broker.source(Selection(Vec::from_iter(reads)));
+        self.broker.source(Selection(Vec::from_iter(reads)))
+    }
+
+    /// Returns the source for the gateway's own subscribers, which keeps no backlog for them.
+    fn live_source(&self) -> End {
+        let mut end = self.source();
         let keys = self.broker.setup().join.source_keys.iter();
         end.entries.extend(keys.map(ToString::to_string));
         end
@@ -123,7 +128,11 @@ pub(super) fn add_routes(project: &mut Project, arguments: &Arguments) -> Result
             .iter()
             .filter(|member| member.broker.name != source.broker.name);
         for sink in others.filter_map(Member::sink) {
-            project.plan.add_route(source.source(), sink);
+            let from = match sink.broker.as_deref() {
+                Some(CLIENTS) => source.live_source(),
+                _ => source.source(),
+            };
+            project.plan.add_route(from, sink);
         }
     }
     if crate::registry::adapters()
@@ -223,7 +232,7 @@ fn add_peers(project: &mut Project, members: &[Member], address: SocketAddr, has
         let (name, join) = (&member.broker.name, &member.broker.setup().join);
         project.plan.routes.push(Route {
             name: format!("{name}-in"),
-            from: member.source(),
+            from: member.live_source(),
             to: peers(format!("/{name}"), "publish", &mut subscribe),
         });
         if join.sink_keys.is_some() {

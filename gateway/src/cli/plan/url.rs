@@ -28,7 +28,7 @@ pub(in crate::cli) struct Login {
     pub(in crate::cli) password: Option<Zeroizing<String>>,
 }
 
-/// Why a URL is invalid. No message repeats any part of it.
+/// Why a URL is invalid. No message repeats its login.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::cli) enum UrlError {
     #[error("invalid broker URL: expected {}", url_forms())]
@@ -41,6 +41,10 @@ pub(in crate::cli) enum UrlError {
     EmptyUser,
     #[error("the URL of a {0} takes no login")]
     NoLogin(&'static str),
+    #[error(
+        "this scheme selects a {0}, but the port is the default of another protocol: use `{1}`"
+    )]
+    ForeignPort(&'static str, String),
 }
 
 impl BrokerUrl {
@@ -81,7 +85,20 @@ impl BrokerUrl {
             port,
             path: path.to_owned(),
         };
-        Ok((url, login))
+        // Many clients write `tcp://` for any protocol.
+        let adapters = crate::registry::adapters();
+        let setups = adapters.iter().filter_map(|adapter| adapter.setup);
+        let mut schemes = setups.flat_map(|setup| setup.schemes);
+        match schemes.find(|other| other.port == Some(port) && other.name == other.written) {
+            Some(&other) if scheme.port.is_none() => {
+                let meant = Self {
+                    scheme: other,
+                    ..url
+                };
+                Err(UrlError::ForeignPort(setup.product, meant.to_string()))
+            }
+            _ => Ok((url, login)),
+        }
     }
 
     /// Returns the URL of the adapter's first scheme at this host. `port` replaces the default.

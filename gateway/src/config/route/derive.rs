@@ -329,6 +329,21 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
     }
 }
 
+/// Returns `text` with single braces and, if necessary, the separator of `syntax`, provided that
+/// the result is another valid template.
+fn correct_template(text: &str, syntax: &Space) -> Option<String> {
+    let single = text.replace("{{ ", "{{").replace(" }}", "}}");
+    let single = single.replace("{{", "{").replace("}}", "}");
+    let separate = |part: &str| {
+        let (literal, placeholder) = part.split_at(part.find('{').unwrap_or(part.len()));
+        literal.replace(['/', '.'], &syntax.separator().to_string()) + placeholder
+    };
+    let separated: String = single.split_inclusive('}').map(separate).collect();
+    let parses = |candidate: &String| Template::parse(candidate, syntax).is_ok();
+    let corrected = [single, separated].into_iter().find(parses)?;
+    (corrected != text && !corrected.contains("{{")).then_some(corrected)
+}
+
 /// Parses a template, and checks that the source provides every placeholder.
 fn parse_template(
     text: &str,
@@ -353,6 +368,7 @@ fn parse_template(
     };
     let mut levels = text.split(syntax.separator());
     let has_wildcard = levels.any(|level| syntax.wildcards().contains(&Some(level)));
+    let correction = correct_template(text, syntax).map(|text| format!("write {text:?}"));
     let (problem, help) = match Template::parse(&expanded, syntax) {
         _ if text.is_empty() => (
             "it is empty".to_owned(),
@@ -365,8 +381,10 @@ fn parse_template(
         ),
         Err(error) => (
             error.to_string(),
-            "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}` and \
-             `{meta.NAME}`",
+            correction.as_deref().unwrap_or(
+                "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}` and \
+                 `{meta.NAME}`",
+            ),
         ),
         Ok(template) if template.uses_tenant() => (
             "the route has no tenant".to_owned(),
@@ -377,7 +395,13 @@ fn parse_template(
             "remove `{user}`; it needs a listener at which clients log in",
         ),
         Ok(template) => match unmatched(&template) {
-            None => return Some(template),
+            None => {
+                if let Some(help) = correction.as_ref().filter(|_| text.contains("{{")) {
+                    report!(out, warning "W022" at location,
+                        "double braces are literal text, not a placeholder"; help: "{help}");
+                }
+                return Some(template);
+            }
             Some(error) => (
                 error.to_string(),
                 "use `{topic}` for the whole topic; `{1}` needs a single-level wildcard in every \

@@ -11,6 +11,7 @@ use super::{EndTarget, Scope};
 use crate::config::instances::are_complete;
 use crate::config::names::names;
 
+const ADD_BROKER: &str = "add a `[[broker]]` with a `name` and this `url`";
 const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
 
 /// Reads the table `key` of `route`. Returns `None` without a diagnostic if the broker or listener
@@ -22,15 +23,24 @@ pub(super) fn read(
     end: End,
     out: &mut Diagnostics,
 ) -> Option<AnyEnd> {
-    let table = match end {
-        End::Source => "route.from",
-        End::Sink => "route.to",
+    let (table, noun) = match end {
+        End::Source => ("route.from", "source"),
+        End::Sink => ("route.to", "destination"),
     };
     if !route.is_table(key) {
-        let name = route
-            .text(key)
+        let text = route.text(key);
+        let broker = text.and_then(|url| broker_with_url(scope, url));
+        let name = broker
+            .as_deref()
+            .or(text)
             .filter(|name| !roles(scope, name).is_empty());
-        let help = format!("write `{key} = {{ {} }}`", example(scope, name, end));
+        let help = if route.to_json()[key].is_array() {
+            format!("write one `[[route]]` per {noun}, each with a single `{key} = {{ ... }}`")
+        } else if name.is_none() && text.is_some_and(|text| text.contains("://")) {
+            format!("{ADD_BROKER}, and write `{key} = {{ broker = \"NAME\" }}`")
+        } else {
+            format!("write `{key} = {{ {} }}`", example(scope, name, end))
+        };
         let (code, location, problem) = match route.has(key) {
             true => ("E005", route.value(key), "must be a table"),
             false => ("E009", route.key(key), "is missing"),
@@ -133,6 +143,15 @@ fn roles(scope: Scope<'_>, name: &str) -> Vec<RoleKind> {
     ROLES.into_iter().filter(has_name).collect()
 }
 
+/// Returns the name of the broker that has this URL.
+fn broker_with_url(scope: Scope<'_>, url: &str) -> Option<String> {
+    let brokers = scope.root.sections("broker");
+    let broker = brokers
+        .iter()
+        .find(|broker| broker.texts("url").contains(&url))?;
+    broker.text("name").map(str::to_owned)
+}
+
 fn report_unknown(
     scope: Scope<'_>,
     section: &Section,
@@ -145,12 +164,12 @@ fn report_unknown(
     let known: Vec<String> = known.collect();
     let table = if key == "listener" { key } else { "broker" };
     let add = match name.contains("://") {
-        true => {
-            "add a `[[broker]]` with a `name` and this `url`, and write its name here".to_owned()
-        }
+        true => format!("{ADD_BROKER}, and write its name here"),
         false => format!("add a `[[{table}]]` with `name = {name:?}`"),
     };
-    let help = match nearest(name, known.iter().map(String::as_str)) {
+    let broker = broker_with_url(scope, name);
+    let similar = nearest(name, known.iter().map(String::as_str));
+    let help = match broker.as_deref().or(similar) {
         Some(meant) => format!("did you mean `{meant}`?"),
         None if known.is_empty() => add,
         None => format!("use one of `{}`, or {add}", known.join("`, `")),

@@ -255,11 +255,7 @@ fn find(state: &State, stuck: &[(RouteId, RouteState)], now: Instant) -> Vec<Ala
             found.push(alarm("dead_letters_evicted", name, message.to_owned()));
         }
     }
-    for (name, messages) in state.orphans.get().into_iter().flat_map(|list| list()) {
-        let message = format!(
-            "the store holds {messages} spooled messages or dead letters of a route that is not \
-             configured; add a route with this name to send or discard them"
-        );
+    for (name, message) in state.orphans() {
         found.push(alarm("spool_orphaned", &name, message));
     }
     if state.pressure() != Level::None {
