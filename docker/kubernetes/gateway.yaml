@@ -8,7 +8,7 @@ metadata:
     app.kubernetes.io/name: weida-gateway
     app.kubernetes.io/instance: plant
 data:
-  gateway.toml: "# Example for docker/helm: publishes topics from an in-cluster MQTT broker to weida subscribers.\n[gateway]\ndata_dir = \"/var/lib/weida-gateway\"\ndrain_timeout = \"8s\"\n\n[[listen]]\nname = \"weida\"\nprotocol = \"weida\"\nbind = \"0.0.0.0:7443\"\n\n[[broker]]\nname = \"mosquitto\"\nprotocol = \"mqtt\"\nurl = \"mqtt://mosquitto:1883\"\n\n[[route]]\nname = \"readings\"\nfrom = { broker = \"mosquitto\", filter = \"plant/#\" }\nto = { weida = \"/readings\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\n[[grant]]\nwho = [\"peer:*\"]\nlisten = \"weida\"\nsubscribe = [\"/readings\"]\n"
+  gateway.toml: "# Example for docker/helm: publishes topics from an in-cluster MQTT broker to weida subscribers.\n[gateway]\ndata_dir = \"/var/lib/weida-gateway\"\ndrain_timeout = \"8s\"\n\n[[listener]]\nname = \"weida\"\nprotocol = \"weida\"\nbind = \"0.0.0.0:7443\"\n\n[[broker]]\nname = \"mosquitto\"\nprotocol = \"mqtt\"\nurl = \"mqtt://mosquitto:1883\"\n\n[[route]]\nname = \"readings\"\nfrom = { broker = \"mosquitto\", topic = \"plant/#\" }\nto = { weida = \"/readings\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\n[[acl]]\nprincipals = [\"peer:*\"]\nlistener = \"weida\"\nsubscribe = [\"/readings\"]\n"
 ---
 # Source: weida-gateway/templates/gateway.yaml
 apiVersion: v1
@@ -62,7 +62,7 @@ spec:
         app.kubernetes.io/instance: plant
       annotations:
         # Restarts the pod when the configuration changes.
-        checksum/config: c5ce6549e6e51e1a618786e06156583146d3c619399517d2aceb4c8092d983fe
+        checksum/config: 40118cf3b33e40ff0a2f78b24b3562a8043ca0f8932bb79813c56ec4c856b3e0
     spec:
       terminationGracePeriodSeconds: 20
       automountServiceAccountToken: false

@@ -202,7 +202,8 @@ fn a_file_that_is_not_there_is_named() {
     let output = check(&tests(), &["--config", "no-such.toml"]);
     assert_eq!(output.status.code(), Some(3));
     assert!(
-        stderr(&output).contains("error[E001]: cannot read no-such.toml"),
+        stderr(&output).contains("error[E001]: cannot read /")
+            && stderr(&output).contains("/no-such.toml: "),
         "{}",
         stderr(&output)
     );

@@ -241,6 +241,8 @@ fn read(input: &Input, text: Option<String>, out: &mut Diagnostics) -> Section {
     let mut document = Document::new(&input.file);
     let location = document.root().location();
     let unreadable = |path: &Path, (problem, help): ReadError, out: &mut Diagnostics| {
+        // The working directory is not obvious in a container or under a service manager.
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let message = format!("cannot read {}: {problem}", path.display());
         out.error("E001", &location, message, help);
     };

@@ -151,7 +151,7 @@ fn help_names_what_was_meant() {
         ),
         (
             mistake("\"RABBIT_", "\"$RABBIT_").1,
-            "`password_env = \"RABBIT_PASSWORD\"`",
+            "only its name, without `$`",
         ),
     ] {
         assert!(error.help.contains(expected), "{expected}: {error:#?}");
