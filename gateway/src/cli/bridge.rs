@@ -397,7 +397,7 @@ async fn verify_route(config: &Config) -> bool {
     let results = join_all(specs.map(|spec| timeout(PROBE_TIMEOUT, spec.probe()))).await;
     let steps = results.into_iter().flat_map(Result::unwrap_or_default);
     let errors: Vec<_> = steps
-        .filter_map(|step| step.route.and(step.result.err()))
+        .filter_map(|step| step.route.and_then(|_| step.result.err()))
         .collect();
     for error in &errors {
         terminal::fail_with(&error.message);

@@ -179,7 +179,7 @@ pub struct Lock {
 fn folder_of(path: &Path) -> &Path {
     path.parent()
         .filter(|folder| !folder.as_os_str().is_empty())
-        .unwrap_or(Path::new("."))
+        .unwrap_or_else(|| Path::new("."))
 }
 
 fn check_name(name: &str) -> Result<(), PasswdError> {
