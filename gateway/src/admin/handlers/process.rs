@@ -293,7 +293,7 @@ pub(in crate::admin) async fn drain(
     Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })))
 }
 
-/// A time with its unit, an hour at most.
+/// Parses a duration of at most one day.
 fn time(text: &str) -> Result<Duration, Problem> {
     let parsed = humantime::parse_duration(text);
     let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;

@@ -1,0 +1,76 @@
+//! What the gateway does when the task of a component fails.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::{
+    AnyAdapter, ComponentError, ComponentSpec, EndContext, GatewaySettings, Instance, InstanceCaps,
+    SinkCaps, SourceCaps, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
+use weida_bridge::{Adapter, ComponentContext, WEIDA};
+use weida_gateway::config::{self, Input};
+use weida_gateway::process::{self, Exit};
+
+/// An adapter whose task fails in the way that the broker's name says.
+struct Failing;
+
+impl Adapter for Failing {
+    const PROTOCOL: &str = "failing";
+    const TITLE: &str = "Failing";
+    const SCHEMES: &[&str] = &["failing"];
+
+    type Role = BrokerConfig;
+    type Options = Empty;
+    type Source = Empty;
+    type Sink = Empty;
+    type Component = ();
+
+    fn check_instance(
+        _: &mut Instance<Self>,
+        _: &GatewaySettings,
+        _: &mut Diagnostics,
+    ) -> InstanceCaps {
+        InstanceCaps::default()
+    }
+
+    fn source_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SourceCaps {
+        SourceCaps::new(&WEIDA)
+    }
+
+    fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
+        SinkCaps::new(&WEIDA)
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        _: ComponentContext,
+    ) -> Result<((), Task), ComponentError> {
+        let task = match &*spec.instance().name {
+            "panics" => Task::new(async |_| panic!("as the test intends")),
+            "returns" => Task::new(async |_| Ok(())),
+            _ => Task::after(async { Err(ComponentError::new("the device is busy")) }),
+        };
+        Ok(((), task))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_that_ends_by_itself_ends_the_process() {
+    for name in ["panics", "returns", "cannot-open"] {
+        let folder = tempfile::tempdir().unwrap();
+        let input = Input {
+            file: folder.path().join("gateway.toml"),
+            adapters: vec![AnyAdapter::new::<Failing>()],
+            ..Input::default()
+        };
+        let text = format!(
+            "admin.bind = '127.0.0.1:0'\nstore.min_free_disk = '0B'\n\
+             [[broker]]\nname = '{name}'\nurl = 'failing://localhost'\n"
+        );
+        let (config, _) = config::load_text(&input, text).unwrap();
+        let run = Box::pin(process::start(config, CancellationToken::new(), drop));
+        let report = tokio::time::timeout(Duration::from_secs(30), run).await;
+        assert_eq!(report.unwrap().exit, Exit::Fatal, "{name}");
+    }
+}
