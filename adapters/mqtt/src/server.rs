@@ -178,7 +178,7 @@ impl ServerTask {
         let mut drained = Drained::default();
         let mut verdict = Ok(());
         let mut told = false;
-        // One for connections and for what they leave behind: whoever stops us counts from that moment.
+        // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
         while !(told && serving.is_empty()) {
             tokio::select! {
@@ -214,7 +214,7 @@ impl ServerTask {
                         }
                     }
                 }
-                // Nobody would hear that anything is kept.
+                // Without the store writer, no persistent message can be acknowledged.
                 Some(ended) = writing.join_next(), if !writing.is_empty() => {
                     stop.cancel();
                     verdict = Err(match ended {
@@ -226,7 +226,7 @@ impl ServerTask {
                         }
                     });
                 }
-                // A route that nobody serves any more would look idle for ever.
+                // Stop if a route task panics. Otherwise its route would only appear idle.
                 Some(ended) = delivering.join_next(), if !told && !delivering.is_empty() => {
                     if let Err(error) = ended {
                         error!(%error, "route task panicked");

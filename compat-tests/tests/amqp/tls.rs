@@ -70,13 +70,13 @@ async fn amqp_a14_certificates_are_checked_both_ways() {
     wrong_password.common.password = Some(Secret::new("wrong"));
     let mut unanchored = secured();
     unanchored.common.tls = None;
-    let mut nobody = secured();
-    tls(&mut nobody).cert_file = None;
-    tls(&mut nobody).key_file = None;
+    let mut no_certificate = secured();
+    tls(&mut no_certificate).cert_file = None;
+    tls(&mut no_certificate).key_file = None;
     let demand = "requires a client certificate";
-    crate::nodes::is_refused_as(&nobody, demand).await;
+    crate::nodes::is_refused_as(&no_certificate, demand).await;
     for (refused, why, words) in [
-        (nobody, "tls", demand),
+        (no_certificate, "tls", demand),
         (stranger, "tls", "not trusted"),
         (wrong_name, "tls", "does not match the host name"),
         (unanchored, "tls", ""),

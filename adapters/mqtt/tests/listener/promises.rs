@@ -439,7 +439,7 @@ async fn mqtt_3_4_an_operator_ends_connections_and_sessions() {
         drop(client);
     }
     eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
-    assert!(!world.end_session("c", false), "nobody is there");
+    assert!(!world.end_session("c", false), "no client is connected");
     assert!(world.end_session("c", true));
     assert!(!present(&Client::connect(world.addr, stays("c")).await));
 }

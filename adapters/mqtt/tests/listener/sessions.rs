@@ -247,9 +247,9 @@ async fn mqtt_4_8_mqtt_18_29_a_clamped_expiry_is_announced() {
         let connack = client.connack.unwrap();
         assert_eq!(connack.properties.session_expiry_secs, told, "{asked}");
     }
-    let mut nobody = kept();
-    nobody.listeners[0].options.anonymous_sessions = false;
-    let world = World::start(nobody, MemoryFabric::new()).await;
+    let mut config = kept();
+    config.listeners[0].options.anonymous_sessions = false;
+    let world = World::start(config, MemoryFabric::new()).await;
     let client = Client::connect(world.addr, Options::v5("c").expiry(60)).await;
     let connack = client.connack.unwrap();
     assert_eq!(connack.properties.session_expiry_secs, Some(0));

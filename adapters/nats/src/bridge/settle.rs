@@ -65,7 +65,7 @@ pub(super) fn of_unsent(unsent: Unsent) -> Outcome {
     match unsent {
         Unsent::TooLarge => Outcome::Refused(Refusal::TooLarge),
         Unsent::Denied => Outcome::Dropped(DropCause::NotAuthorized),
-        Unsent::Nobody => Outcome::Dropped(DropCause::NoSubscriber),
+        Unsent::NoResponders => Outcome::Dropped(DropCause::NoSubscriber),
         Unsent::TimedOut | Unsent::Ended => Outcome::Indeterminate,
     }
 }

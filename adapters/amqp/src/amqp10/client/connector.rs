@@ -59,7 +59,7 @@ impl Connector {
             users.push(User::Writer(Box::new(writer)));
         }
         if users.is_empty() {
-            users.push(User::Nobody);
+            users.push(User::Unused);
         }
         Ok(Self {
             broker,

@@ -17,7 +17,7 @@ pub(super) enum User {
     Reader(Box<NodeReader>),
     Writer(Box<NodeWriter>),
     /// A broker without routes still gets a connection, so that its status is known.
-    Nobody,
+    Unused,
 }
 
 impl User {
@@ -25,7 +25,7 @@ impl User {
         match self {
             Self::Reader(reader) => reader.set_state(state),
             Self::Writer(writer) => writer.set_state(state),
-            Self::Nobody => {}
+            Self::Unused => {}
         }
     }
 }
@@ -53,7 +53,7 @@ impl weida_net::Connector for Dialler {
             match &mut self.user {
                 User::Reader(reader) => reader.serve(&mut wire, stop, drain).await,
                 User::Writer(writer) => writer.serve(&mut wire, stop, drain).await,
-                User::Nobody => loop {
+                User::Unused => loop {
                     let Some(event) = stop.run_until_cancelled(wire.next()).await else {
                         break Ok(Served::Stopped);
                     };

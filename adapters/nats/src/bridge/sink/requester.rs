@@ -194,7 +194,7 @@ async fn get(api: &Api, stream: &str, key: &Subject) -> Result<Outcome, ApiError
 
 fn of_api_error(error: &ApiError) -> Outcome {
     match error {
-        ApiError::Unsent(Unsent::Nobody) => Outcome::Refused(Refusal::UnknownEndpoint),
+        ApiError::Unsent(Unsent::NoResponders) => Outcome::Refused(Refusal::UnknownEndpoint),
         ApiError::Unsent(unsent) => of_unsent(*unsent),
         ApiError::Malformed => Outcome::Indeterminate,
         ApiError::Refused { .. } if error.is(code::NO_STREAM) => {

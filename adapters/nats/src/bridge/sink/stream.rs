@@ -159,7 +159,7 @@ impl StreamSession {
             return self.on_info(reply.payload, outbox);
         }
         let result = match inbox::has_no_responders(reply) {
-            true => Err(ApiError::Unsent(Unsent::Nobody)),
+            true => Err(ApiError::Unsent(Unsent::NoResponders)),
             false => read_ack(reply.payload),
         };
         // A subscriber that is not a stream may answer too.

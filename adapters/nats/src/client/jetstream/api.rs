@@ -66,7 +66,7 @@ impl From<ApiError> for Disconnect {
             ApiError::Unsent(Unsent::Denied) => {
                 reason::misconfigured("no permission to use the JetStream API")
             }
-            ApiError::Unsent(Unsent::Nobody) => reason::unavailable(
+            ApiError::Unsent(Unsent::NoResponders) => reason::unavailable(
                 "JetStream is unavailable; check that it is enabled for the account and domain",
             ),
             ApiError::Unsent(_) => reason::silent("the JetStream API did not respond in time"),

@@ -61,7 +61,7 @@ pub(crate) enum Unsent {
     #[error("no permission to publish to the subject")]
     Denied,
     #[error("no responders")]
-    Nobody,
+    NoResponders,
     #[error("the request timed out")]
     TimedOut,
     #[error("the connection was closed")]
@@ -183,7 +183,7 @@ impl Line {
                         inner.unanswered.fetch_add(1, Ordering::Relaxed);
                         Unsent::TimedOut
                     }
-                    RequestErrorKind::NoResponders => Unsent::Nobody,
+                    RequestErrorKind::NoResponders => Unsent::NoResponders,
                     RequestErrorKind::MaxPayloadExceeded => Unsent::TooLarge,
                     RequestErrorKind::InvalidSubject | RequestErrorKind::Other => Unsent::Ended,
                 }),

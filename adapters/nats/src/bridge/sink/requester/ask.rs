@@ -64,7 +64,7 @@ async fn gather(
                     .as_ref()
                     .is_some_and(|(code, _)| *code == NOBODY) =>
             {
-                return Err(Unsent::Nobody);
+                return Err(Unsent::NoResponders);
             }
             Ok(answer) if of_service_error(&answer.headers).is_none() => {
                 replies.push(answer.payload);
