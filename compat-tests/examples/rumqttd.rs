@@ -8,7 +8,7 @@
 //!
 //! `cargo build -p weida-gateway`, then `cargo run -p weida-compat-tests --example rumqttd`.
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 #[path = "../tests/shared/rumqttd.rs"]
 pub(crate) mod rumqttd;
@@ -84,7 +84,7 @@ pub(crate) async fn run() -> Result<[String; 2], Box<dyn Error>> {
         .await?;
     let address = address(&gateway)
         .await
-        .ok_or("the gateway names its address")?;
+        .ok_or("the gateway did not log its address")?;
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate()?);
     let up = readings(&runtime, &tls, &address, v311).await?;
@@ -128,13 +128,13 @@ async fn readings(
             ) {}
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        #[expect(unreachable_code, reason = "names the error of the loop")]
+        #[expect(unreachable_code, reason = "sets the error type of the block")]
         Ok::<(), Box<dyn Error>>(())
     };
     let heard = timeout(PATIENCE, subscriber.recv());
     let transfer = tokio::select! {
         heard = heard => heard??,
-        talked = talk => { talked?; return Err("the sensor went away".into()) }
+        talked = talk => { talked?; return Err("the sensor stopped".into()) }
     };
     let topic = transfer.meta().topic.clone().unwrap_or_default();
     let payload = String::from_utf8(transfer.collect(1024).await?)?;
@@ -180,7 +180,7 @@ async fn commands(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let [up, down] = run().await?;
-    println!("a weida subscriber heard: {up}");
-    println!("a valve at rumqttd heard: {down}");
+    println!("a weida subscriber received: {up}");
+    println!("a valve at rumqttd received: {down}");
     Ok(())
 }

@@ -20,28 +20,26 @@ fn check(folder: &Path, arguments: &[&str]) -> Output {
         .current_dir(folder)
         .env_clear()
         .output()
-        .expect("tests can start the binary and read their own files")
+        .expect("the binary starts")
 }
 
 fn stderr(output: &Output) -> String {
-    String::from_utf8(output.stderr.clone())
-        .expect("tests can start the binary and read their own files")
+    String::from_utf8(output.stderr.clone()).expect("stderr is UTF-8")
 }
 
 fn stdout(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone())
-        .expect("tests can start the binary and read their own files")
+    String::from_utf8(output.stdout.clone()).expect("stdout is UTF-8")
 }
 
 fn toml_files(folder: &Path) -> Vec<String> {
     let mut files: Vec<String> = std::fs::read_dir(folder)
-        .expect("tests can start the binary and read their own files")
+        .expect("the folder is readable")
         .map(|entry| {
             entry
-                .expect("tests can start the binary and read their own files")
+                .expect("the folder is readable")
                 .file_name()
                 .into_string()
-                .expect("tests can start the binary and read their own files")
+                .expect("file names are UTF-8")
         })
         .filter(|name| name.ends_with(".toml"))
         .collect();
@@ -54,7 +52,7 @@ fn invalid_files_produce_their_expected_output() {
     let folder = tests().join("check");
     let files = toml_files(&folder);
     assert!(files.len() >= 60, "{} files", files.len());
-    println!("{} broken files", files.len());
+    println!("{} invalid files", files.len());
     let mut failures = String::new();
     for name in files {
         let output = check(&folder, &["--config", &name]);
@@ -78,7 +76,7 @@ fn invalid_files_produce_their_expected_output() {
         }
         let wanted = std::fs::read_to_string(&golden).unwrap_or_default();
         if got != wanted {
-            writeln!(failures, "--- {name}: wanted\n{wanted}+++ got\n{got}").unwrap();
+            writeln!(failures, "--- {name}: expected\n{wanted}+++ actual\n{got}").unwrap();
         }
     }
     assert!(failures.is_empty(), "{failures}");

@@ -58,7 +58,7 @@ fn checked(folder: &Path, text: &str, allow_overcommit: bool) -> Diagnostics {
 
 fn set_mode(path: &Path, mode: u32) {
     use std::os::unix::fs::PermissionsExt as _;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("it is ours");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("the file exists");
 }
 
 /// Writes a secret for the owner only.

@@ -1,6 +1,6 @@
 //! The life of the process: start order, ready, drain, exit codes (`gateway.md` 7).
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 use std::path::Path;
 use std::time::Duration;

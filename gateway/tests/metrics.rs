@@ -1,6 +1,6 @@
 //! The metrics of a running gateway, and the page that lists them.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -260,7 +260,7 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
                 r#"route_refused_total{route="granted",cause="not_authorized"}"#
             ),
             Some(0.0),
-            "refusals stand at their own path"
+            "rejections are counted only for their own route"
         );
         let _taken = send("/granted", "a.*.b").await;
         reaches(state, r#"names_respelled_total{route="granted"}"#, 1.0).await;
@@ -295,7 +295,7 @@ async fn obs_1_redials_refusals_and_traffic_have_series() {
         .await;
         assert!(
             value(state, bytes).unwrap() >= before,
-            "what ended stays in the sum"
+            "closed connections stay in the total"
         );
         second.runtime.shutdown().await;
     })

@@ -92,7 +92,7 @@ impl Gateway {
         let ended = timeout(PATIENCE, self.child.wait())
             .await
             .expect("the gateway ends");
-        ended.expect("the child is ours")
+        ended.expect("the exit status is available")
     }
 }
 

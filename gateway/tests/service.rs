@@ -1,6 +1,6 @@
 //! The gateway under a service manager: what it says, and the sockets it is given. [gateway 7.4, 7.5, 15]
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

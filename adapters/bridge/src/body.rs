@@ -174,7 +174,7 @@ impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Body")
             .field("length", &self.length())
-            .field("passed_bytes", &self.passed_bytes())
+            .field("bytes_read", &self.passed_bytes())
             .finish()
     }
 }
@@ -231,7 +231,7 @@ impl Pieces {
 
 impl fmt::Debug for Pieces {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Pieces").field(&self.body).finish()
+        f.debug_tuple("Chunks").field(&self.body).finish()
     }
 }
 

@@ -444,10 +444,10 @@ impl Space {
 
 impl fmt::Debug for Space {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Space")
+        f.debug_struct("TopicSyntax")
             .field("separator", &char::from(self.separator))
-            .field("one", &self.one)
-            .field("rest", &self.rest)
+            .field("single_level", &self.one)
+            .field("multi_level", &self.rest)
             .finish_non_exhaustive()
     }
 }

@@ -56,7 +56,7 @@ impl Drop for Listed {
 
 impl fmt::Debug for Listed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Listed").field(&self.1).finish()
+        f.debug_tuple("ClientRegistration").field(&self.1).finish()
     }
 }
 

@@ -2,10 +2,7 @@
 //!
 //! The figures depend on the machine and are only compared within one run. [mqtt 19]
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a benchmark that cannot start should say so"
-)]
+#![expect(clippy::unwrap_used, reason = "benchmark set-up may panic")]
 
 use std::net::SocketAddr;
 use std::sync::Arc;

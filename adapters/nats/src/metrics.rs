@@ -9,7 +9,7 @@ weida_bridge::metrics! {
     PUBLISH_ACKS: Counter "nats_publish_acks_total" ["broker", "duplicate"] "Publishes that a stream acknowledged, by whether it already had the message.";
     ACKED: Counter "nats_acked_total" ["broker"] "Stream messages that the gateway acknowledged.";
     NACKED: Counter "nats_nacked_total" ["broker"] "Stream messages that the gateway returned for redelivery.";
-    TERMINATED: Counter "nats_terminated_total" ["broker"] "Stream messages that the gateway rejected for good.";
+    TERMINATED: Counter "nats_terminated_total" ["broker"] "Stream messages that the gateway terminated.";
     REDELIVERED: Counter "nats_redelivered_total" ["broker"] "Stream messages that the server delivered again.";
     MAX_DELIVERIES: Counter "nats_max_deliveries_total" ["broker"] "Stream messages that reached their consumer's delivery limit.";
     SLOW_CONSUMER: Counter "nats_slow_consumer_total" ["broker"] "Core messages dropped because their route was full.";

@@ -66,7 +66,7 @@ async fn ask(context: Context, client: usize) -> Result<(), ZmqError> {
     let mut req = ReqSocket::new(&context)?;
     req.connect(FRONT)?;
     for number in 0..QUESTIONS {
-        let question = format!("client {client} question {number}");
+        let question = format!("client {client} request {number}");
         req.send(question.clone()).await?;
         assert_eq!(
             req.recv().await?.first(),

@@ -23,7 +23,7 @@ mod sealed {
     use crate::socket::handle::Handle;
 
     /// Gives the socket below its type.
-    #[expect(unnameable_types, reason = "nobody else may implement it")]
+    #[expect(unnameable_types, reason = "sealed")]
     pub trait Sealed {
         #[doc(hidden)]
         #[expect(private_interfaces, reason = "sealed")]

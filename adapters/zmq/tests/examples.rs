@@ -1,6 +1,6 @@
 //! The examples. Those that show recipes of the guide assert what they claim, and fail here when it is wrong.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../examples/clone.rs"]
 mod clone;

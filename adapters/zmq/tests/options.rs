@@ -14,7 +14,7 @@ fn reference() -> String {
             Support::Set => "yes".to_owned(),
             Support::Elsewhere(place) => format!("use {place}"),
             Support::Refused(reason) => format!("no: {reason}"),
-            _ => panic!("a kind of support without words"),
+            _ => panic!("unhandled variant"),
         };
         page.push_str(&format!("| `{}` | {number} | {here} |\n", row.name));
     }

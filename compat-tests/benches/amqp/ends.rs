@@ -100,7 +100,7 @@ pub(crate) struct Counted {
 /// What a count grows by in a second, from when it is warm.
 pub(crate) async fn growth(arrived: &Arrived, length: Length) -> Result<f64, String> {
     let warm = timeout(PATIENCE, arrived.reach(WARM_UP)).await;
-    warm.map_err(|_| "it does not begin".to_owned())?;
+    warm.map_err(|_| "timed out during the warm-up".to_owned())?;
     let (begun, first) = (Instant::now(), arrived.get());
     match length {
         Length::Time(time) => sleep(time).await,

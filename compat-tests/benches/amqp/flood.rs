@@ -168,7 +168,7 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .await
         .is_ok_and(|it| it.success())
     {
-        return Err("proton's client is not built: run compat-tests/install".to_owned());
+        return Err("failed to build the Proton client: run compat-tests/install".to_owned());
     }
     let flood = Command::new(program)
         .args([
@@ -181,7 +181,7 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .kill_on_drop(true)
         .output();
     let ended = timeout(window + PATIENCE, flood).await;
-    let ended = ended.map_err(|_| "the client does not come to an end".to_owned())?;
+    let ended = ended.map_err(|_| "the client timed out".to_owned())?;
     let ended = ended.map_err(|error| error.to_string())?;
     let said = String::from_utf8_lossy(&ended.stdout);
     said.trim()

@@ -32,7 +32,7 @@ pub(crate) async fn peak(mib: usize) -> Result<f64, String> {
         bytes
     };
     let both = timeout(PATIENCE, async { tokio::join!(proton, pulled) }).await;
-    let (said, bytes) = both.map_err(|_| "the message does not arrive".to_owned())?;
+    let (said, bytes) = both.map_err(|_| "the transfer timed out".to_owned())?;
     let said = said.map_err(|error| error.to_string())?;
     if said.stdout != b"accepted\n" || bytes != mib << 20 {
         return Err(format!("{bytes} bytes arrived: {said:?}"));

@@ -6,20 +6,20 @@
 //!
 //! `--only ours|peer` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
-#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
-#[expect(dead_code, reason = "other cases need more of it")]
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/gateway.rs"]
 mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
-#[expect(dead_code, reason = "other cases need more of it")]
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/peers.rs"]
 mod peers;
 #[path = "../shared/program.rs"]
 mod program;
 
-#[expect(dead_code, reason = "here it publishes only")]
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]
 mod client;
 #[path = "../mqtt/publisher.rs"]

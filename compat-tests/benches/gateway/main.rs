@@ -6,9 +6,9 @@
 //!
 //! `--only ours|peer` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
-#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
-#[expect(dead_code, reason = "here no peer connects to it")]
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/gateway.rs"]
 mod gateway;
 #[path = "../shared/harness.rs"]
@@ -20,7 +20,7 @@ mod peers;
 #[path = "../shared/program.rs"]
 mod program;
 
-#[expect(dead_code, reason = "here nobody connects only to leave")]
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]
 mod client;
 #[path = "../mqtt/publisher.rs"]

@@ -80,7 +80,7 @@ async fn among_others(near: SocketAddr, far: SocketAddr, length: Length) -> Resu
         .is_err()
     {
         if begun.elapsed() > PATIENCE {
-            return Err("nothing arrives".to_owned());
+            return Err("no message arrived".to_owned());
         }
     }
     let mut one_by_one = Some(one_by_one);
@@ -183,6 +183,6 @@ pub(crate) async fn start(ours: bool) -> Result<f64, String> {
         _broker = broker;
     }
     let let_in = async { client::publisher(address, "cmd/probe").await.is_ok() };
-    assert!(let_in.await, "a client is let in");
+    assert!(let_in.await, "the client could not connect");
     Ok(begun.elapsed().as_secs_f64() * 1000.0)
 }

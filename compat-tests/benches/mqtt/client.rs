@@ -139,7 +139,7 @@ pub(crate) async fn visit(address: SocketAddr, from: SocketAddr, name: &str) -> 
     // The broker closes first. Ports of clients that did would be used again while the broker still waits for their last word.
     match stream.read(&mut [0]).await {
         Ok(0) | Err(_) => Ok(()),
-        Ok(_) => Err(io::Error::other("an answer to DISCONNECT")),
+        Ok(_) => Err(io::Error::other("unexpected data after DISCONNECT")),
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) async fn rate(length: Length, qos: u8) -> Result<f64, String> {
     };
     tokio::time::timeout(Duration::from_secs(10), stands)
         .await
-        .expect("the subscription stands");
+        .expect("timed out waiting for the subscription");
     let quiet = AtomicU64::new(u64::MAX);
     eventually(
         || quiet.swap(received.get(), Ordering::Relaxed) == received.get(),

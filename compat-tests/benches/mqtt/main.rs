@@ -6,7 +6,7 @@
 //!
 //! `--only ours|peer|third` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
-#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
 #[path = "../shared/harness.rs"]
 mod harness;

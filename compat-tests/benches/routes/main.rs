@@ -6,7 +6,7 @@
 //!
 //! `--only ours|peer` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
-#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]

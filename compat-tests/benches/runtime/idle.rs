@@ -61,5 +61,5 @@ fn resident_kib() -> Result<f64, String> {
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB"))
         .and_then(|kib| kib.trim().parse().ok())
-        .ok_or_else(|| "the system does not say what is resident".to_owned())
+        .ok_or_else(|| "VmRSS is missing from /proc/self/status".to_owned())
 }

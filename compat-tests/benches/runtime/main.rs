@@ -6,7 +6,7 @@
 //!
 //! `--only ours|peer|third` runs one contender once, and `--operations N` so many operations, for a profiler.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
-#![expect(clippy::unwrap_used, reason = "a step that fails ends the benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 #![expect(
     clippy::duplicate_mod,
     reason = "one set of cases, once per implementation"

@@ -142,7 +142,7 @@ pub(crate) async fn stands(arrived: &Arrived, mut probe: impl AsyncFnMut()) -> R
         }
     };
     let stands = timeout(PATIENCE, arrives).await;
-    stands.map_err(|_| "nothing arrives".to_owned())?;
+    stands.map_err(|_| "no message arrived".to_owned())?;
     let quiet = AtomicU64::new(u64::MAX);
     let is_quiet = || quiet.swap(arrived.get(), Ordering::Relaxed) == arrived.get();
     eventually(is_quiet, PATIENCE).await;

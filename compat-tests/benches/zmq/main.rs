@@ -8,7 +8,7 @@
 //! profiler; `libzmq.c` has the same words.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 
-#[expect(dead_code, reason = "players make their load themselves")]
+#[expect(dead_code, reason = "the child processes generate their own load")]
 #[path = "../shared/harness.rs"]
 mod harness;
 
@@ -58,7 +58,7 @@ fn play(words: &[String]) -> Result<(), String> {
         Contender::Third => {
             finish(async move { third::play(role, &endpoint, bytes, window).await })
         }
-        Contender::Peer => Err("libzmq plays in C".to_owned()),
+        Contender::Peer => Err("libzmq's roles are implemented in libzmq.c".to_owned()),
     }?;
     println!("{measured}");
     Ok(())

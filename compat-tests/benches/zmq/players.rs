@@ -73,7 +73,7 @@ impl Players {
         let player = self.player(part, role, ANYWHERE).ready(ready);
         let player = player.spawn().await.map_err(|error| error.to_string())?;
         let first = player.stdout().into_iter().next();
-        let endpoint = first.ok_or("a player did not say where it is bound")?;
+        let endpoint = first.ok_or("the process printed no endpoint")?;
         Ok((player, endpoint))
     }
 
@@ -111,8 +111,8 @@ async fn result(mut player: Process, window: Duration) -> Result<f64, String> {
         Some(status) if status.success() => lines
             .last()
             .and_then(|line| line.parse().ok())
-            .ok_or_else(|| format!("no figure in {lines:?}")),
+            .ok_or_else(|| format!("no result in {lines:?}")),
         Some(_) => Err(player.stderr().join("\n")),
-        None => Err("nothing was measured in time".to_owned()),
+        None => Err("the process timed out".to_owned()),
     }
 }

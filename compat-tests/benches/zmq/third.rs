@@ -65,6 +65,6 @@ pub(crate) async fn play(
         | Role::Pub
         | Role::Sub
         | Role::Inproc
-        | Role::Idle => Err(ZmqError::Other("it has no such role")),
+        | Role::Idle => Err(ZmqError::Other("unsupported role")),
     }
 }

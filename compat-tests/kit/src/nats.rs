@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a test without its server has nothing to say, so it ends here"
+    reason = "a test cannot continue without its server"
 )]
 
 use std::fmt::Write as _;

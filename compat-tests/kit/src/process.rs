@@ -141,7 +141,7 @@ impl Process {
         if self.child.try_wait()?.is_some() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                "the process ended before the signal",
+                "the process has already exited",
             ));
         }
         self.transcript.note(KIT, format!("SIG{}", signal.name()));
@@ -249,7 +249,7 @@ impl Process {
             .ok_or_else(|| {
                 io::Error::new(
                     io::ErrorKind::NotFound,
-                    "the process has no memory any more",
+                    "the process has no memory statistics",
                 )
             })
     }
@@ -292,8 +292,10 @@ impl Drop for Process {
         if let Some(dir) = self.dir.take()
             && let Err(left) = dir.close()
         {
-            self.transcript
-                .note(KIT, format!("its directory stays: {left}"));
+            self.transcript.note(
+                KIT,
+                format!("failed to remove the working directory: {left}"),
+            );
         }
     }
 }
@@ -555,7 +557,7 @@ fn record(
 }
 
 /// Waits until no process with this pid is there; for tests that an end was an end.
-#[must_use = "it says whether the process is gone"]
+#[must_use = "returns whether the process is gone"]
 pub async fn is_gone(pid: u32, within: Duration) -> bool {
     eventually(|| !Path::new(&format!("/proc/{pid}")).exists(), within).await
 }

@@ -119,14 +119,14 @@ impl Transcript {
     }
 
     /// Prints the transcript when the test that holds this guard panics.
-    #[must_use = "it prints when it is dropped while the test panics"]
+    #[must_use = "the guard prints the transcript when dropped during a panic"]
     pub fn print_on_failure(&self) -> PrintOnFailure {
         PrintOnFailure(self.clone())
     }
 
     #[expect(
         clippy::print_stderr,
-        reason = "a failing test shows what happened on the test's own output"
+        reason = "prints the transcript of a failing test"
     )]
     pub(crate) fn print_if_panicking(&self) {
         if std::thread::panicking() {

@@ -2,7 +2,7 @@
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a command talks to its terminal"
+    reason = "a command-line tool prints its results"
 )]
 
 use std::error::Error;

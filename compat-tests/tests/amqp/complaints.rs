@@ -48,7 +48,7 @@ pub(crate) async fn amqp_20_05_amqp_20_06_amqp_20_14_busy_routes_stay_and_come_b
     one.resume();
     assert!(
         eventually(|| one.seen() == 95, PATIENCE).await,
-        "the other has its five"
+        "the other route holds five"
     );
     other.resume();
     assert!(eventually(|| other.seen() == 5, PATIENCE).await);

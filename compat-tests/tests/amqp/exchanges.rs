@@ -202,7 +202,7 @@ async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &
     let allowed: Vec<_> = (0..200).filter(|number| number % 10 != 5).collect();
     assert!(
         client.ready("deny").await <= 185,
-        "only the first five can come twice"
+        "only the first five can be duplicated"
     );
     assert_eq!(client.first_copies("deny").await, allowed);
 }

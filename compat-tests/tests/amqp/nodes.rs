@@ -122,7 +122,7 @@ async fn crosses(broker: Broker, to: &str, from: &str, count: usize) {
         }
     };
     let both = async { tokio::join!(sends, reads) };
-    timeout(PATIENCE, both).await.expect("everything in time");
+    timeout(PATIENCE, both).await.expect("timed out");
     let idle = || nodes.metrics.prefetch_used.get() == 0;
     assert!(eventually(idle, PATIENCE).await, "everything is settled");
     nodes.stop().await;

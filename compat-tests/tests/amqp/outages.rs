@@ -60,10 +60,10 @@ async fn amqp_a04_a_silent_broker_is_given_up_and_found_again(rabbit: &Rabbit, c
     assert!(eventually(|| probe.seen() == 200, PATIENCE).await, "again");
     world.stop().await;
     assert!(client.is_settled("a04").await);
-    assert_eq!(probe.seen(), 200, "twice, and not for ever");
+    assert_eq!(probe.seen(), 200, "each is delivered twice");
     for nth in 0..200 {
         let is_flagged = probe.next().await.meta.get("amqp.redelivered").is_some();
-        assert_eq!(is_flagged, nth >= 100, "a second copy says so");
+        assert_eq!(is_flagged, nth >= 100, "a redelivery is flagged");
     }
 }
 

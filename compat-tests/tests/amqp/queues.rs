@@ -85,7 +85,7 @@ pub(crate) async fn amqp_a07_a_slow_path_holds_the_prefetch_and_no_more(
     assert_eq!(
         client.ready("a07").await,
         950,
-        "the rest waits where everybody sees it"
+        "the rest stays in the queue"
     );
     client.put_numbers("a07-fast", 500).await;
     assert!(eventually(|| fast.seen() == 500, PATIENCE).await);
@@ -411,7 +411,7 @@ async fn amqp_17_a_key_that_is_no_text_disturbs_nobody(rabbit: &Rabbit, client: 
     let arrived = timeout(PATIENCE, probe.next()).await.unwrap();
     assert_eq!(&*arrived.payload, b"good");
     let lives = world.metrics.status.snapshot().connects == connects;
-    assert!(lives, "the connection lives");
+    assert!(lives, "the connection stays open");
     world.stop().await;
     assert!(client.is_settled("odd").await);
 }

@@ -207,7 +207,7 @@ impl Client {
             },
             PATIENCE,
         );
-        let connection = connection.await.expect("the broker answers");
+        let connection = connection.await.expect("the broker accepts connections");
         let channel = connection.create_channel().await.unwrap();
         channel
             .confirm_select(ConfirmSelectOptions::default())

@@ -137,6 +137,6 @@ async fn amqp_a12_clients_ask_weida(rabbit: &Rabbit, client: &Client) {
     world.stop().await;
     assert!(
         client.is_settled("served").await,
-        "and it is not asked again"
+        "the request is not redelivered"
     );
 }

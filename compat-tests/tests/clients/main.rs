@@ -7,10 +7,7 @@
 //!
 //! rumqttc needs no other program, so it runs the same list in the `gateway` target.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests; a failed one should panic"
-)]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod mosquitto;
 #[path = "../shared/clients/peer.rs"]

@@ -88,7 +88,7 @@ impl Subscriber {
         let found = async {
             loop {
                 let line = self.output.next_line().await.unwrap();
-                let line = line.expect("mosquitto_sub lives");
+                let line = line.expect("mosquitto_sub is running");
                 if let Some(rest) = line.strip_prefix(beginning) {
                     return rest.to_owned();
                 }
@@ -133,7 +133,9 @@ impl Peer for Mosquitto {
         if message.retain {
             command.arg("-r");
         }
-        let status = timeout(LIMIT, command.status()).await.expect("it ends");
+        let status = timeout(LIMIT, command.status())
+            .await
+            .expect("mosquitto_pub exits");
         assert!(status.unwrap().success(), "mosquitto_pub failed");
     }
 
@@ -162,11 +164,11 @@ impl Peer for Mosquitto {
         let pid = running
             .process
             .id()
-            .expect("mosquitto_sub lives")
+            .expect("mosquitto_sub is running")
             .to_string();
         let told = Command::new("kill").args(["-INT", &pid]).status().await;
         assert!(told.unwrap().success());
         let ended = timeout(LIMIT, running.process.wait()).await;
-        ended.expect("it ends").unwrap();
+        ended.expect("mosquitto_sub exits").unwrap();
     }
 }

@@ -59,8 +59,8 @@ impl Script {
         self.input.write_all(line.as_bytes()).await.unwrap();
         // The script gives up first, and says on what.
         let answer = timeout(LIMIT, self.output.next_line()).await;
-        let answer = answer.expect("an answer in time").unwrap();
-        let answer = answer.expect("the script lives; run compat-tests/install");
+        let answer = answer.expect("a response in time").unwrap();
+        let answer = answer.expect("the script is running; run compat-tests/install");
         serde_json::from_str(&answer).unwrap()
     }
 }

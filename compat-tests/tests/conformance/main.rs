@@ -1,10 +1,7 @@
 //! What the public Paho interoperability suites exercise, written as our own tests, against the gateway binary with
 //! `conformance.toml`: the configuration that those suites themselves are run with. [mqtt 20 Conformance]
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests; a failed one should panic"
-)]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod both;
 mod bounds;

@@ -155,7 +155,7 @@ pub(crate) fn attempt<T>(within: Duration, mut probe: impl FnMut() -> Option<T>)
         }
         #[expect(
             clippy::disallowed_methods,
-            reason = "a plain thread polls an outside process"
+            reason = "a plain thread polls another process"
         )]
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -2,7 +2,7 @@
 //!
 //! `compat-tests/run` stages the context (`docker/build --stage-only`) and names it in `WEIDA_IMAGE_CONTEXT`.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod engine;
 mod images;
@@ -107,5 +107,9 @@ fn item_20_the_image_runs_quickstart() {
         "podman",
         &["inspect", "--format", "{{.State.ExitCode}}", id],
     );
-    assert_eq!(code.trim(), "0", "stopped inside its drain bound");
+    assert_eq!(
+        code.trim(),
+        "0",
+        "the gateway stops within its drain timeout"
+    );
 }

@@ -274,7 +274,7 @@ fn scenario_10_a_stopped_container_has_lost_nothing() {
     ];
     let mut writer = Client::start(python(), &publish, &acked);
     let acked = || std::fs::read_to_string(&acked).unwrap().lines().count();
-    stack.eventually("messages under way", || {
+    stack.eventually("the first acknowledgements", || {
         (acked() > COUNT / 10).then_some(())
     });
 

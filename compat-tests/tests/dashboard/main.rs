@@ -1,7 +1,7 @@
 //! The page for people in a real browser: every end is drawn, what moves is seen to move, what is lost is seen to be lost, nothing is
 //! asked of anybody else, and nobody is kept out by a keyboard, a small screen or weak eyes. [gateway 5]
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

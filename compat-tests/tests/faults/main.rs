@@ -18,7 +18,7 @@
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
 //! recipe of the cookbook by number.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod broker;
 mod consumer;

@@ -34,5 +34,5 @@ async fn item_16_status_answers_for_scripts() {
         b"",
     )
     .await;
-    assert_eq!(code, Some(7), "nobody listens there");
+    assert_eq!(code, Some(7), "no gateway listens there");
 }

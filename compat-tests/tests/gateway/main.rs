@@ -1,7 +1,7 @@
 //! End-to-end tests of the gateway binary that need only Rust. Those that need other programs are
 //! in `scenario` and `clients`.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod accepted;
 mod bridged;
@@ -11,7 +11,7 @@ mod clients;
 mod counting_peer;
 mod crowds;
 mod endings;
-#[expect(dead_code, reason = "its `main` is for whoever runs it")]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../examples/rumqttd.rs"]
 mod example;
 mod lifecycle;

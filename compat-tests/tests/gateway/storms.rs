@@ -44,7 +44,7 @@ async fn copies_that_a_client_who_does_not_read_loses_are_scraped() {
             PATIENCE,
         )
         .await;
-        assert!(empty.is_some(), "{series} does not come back to 0");
+        assert!(empty.is_some(), "{series} does not return to 0");
     }
     gateway.law_holds().await;
 }
@@ -87,7 +87,7 @@ bind = \"127.0.0.1:{admin}\"
     let port = gateway.mqtt_port;
     let good = connect("good", Some(("ann", "s3cret")));
     let (_stays, code) = session(port, &good).await;
-    assert_eq!(code, 0, "the right password is let in");
+    assert_eq!(code, 0, "the correct password is accepted");
     let before = gateway
         .metric("process_resident_memory_bytes")
         .await
@@ -116,5 +116,5 @@ bind = \"127.0.0.1:{admin}\"
     );
     tokio::time::timeout(Duration::from_secs(2), session(port, &good))
         .await
-        .expect("a remembered login needs no hash");
+        .expect("a cached login needs no hash");
 }

@@ -83,7 +83,7 @@ bind = "127.0.0.1:{admin}"
             assert!(reached.is_some(), "{route} is not {state}");
             let arguments = ["status", "--url", &url];
             let (code, shown, _) = finish(bin("weida-gateway").unwrap(), &arguments, b"").await;
-            assert_eq!(code, Some(0), "a peer is no part of being ready");
+            assert_eq!(code, Some(0), "readiness does not depend on peers");
             let wanted = format!("{route} {state}{reason}");
             assert!(shown.contains(&wanted), "{wanted} is not in {shown}");
         }

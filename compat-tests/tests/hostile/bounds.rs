@@ -93,7 +93,10 @@ async fn inv_1_more_stalled_heads_than_are_read(case: Case) {
             }
             world.serves(&neighbour).await;
             for stream in &stalled {
-                assert!(goes_on(stream).await, "while all of them were waiting");
+                assert!(
+                    goes_on(stream).await,
+                    "the other peer was served before the timeout"
+                );
             }
             // Behind them all, and read once their time is over.
             world.survives().await;

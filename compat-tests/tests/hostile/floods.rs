@@ -123,7 +123,7 @@ async fn inv_3_a_flood_of_connections_leaves_nothing() {
         }
         let dialled = soon(dials.join_all()).await;
         let inside: Vec<Raw> = dialled.into_iter().filter_map(Result::ok).collect();
-        assert_eq!(inside.len(), CAP - 1, "beside the one that was there");
+        assert_eq!(inside.len(), CAP - 1, "one slot is used by the other peer");
         serving.serves(&modest).await;
         for raw in &inside {
             raw.connection.close(0_u32.into(), b"");

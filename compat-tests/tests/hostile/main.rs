@@ -46,7 +46,7 @@
 //! published one likewise, which shows that the expectation is the reference's
 //! and not merely ours.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bounds;
 mod cursors;

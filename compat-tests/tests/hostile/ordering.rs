@@ -18,7 +18,7 @@ fn hello(ordering: OrderingMode) -> Vec<u8> {
     let level = match ordering {
         OrderingMode::PerProducerDetect => 1,
         OrderingMode::PerProducerReassemble => 2,
-        other => panic!("{other:?} is not built"),
+        other => panic!("{other:?} is not implemented"),
     };
     let head = [
         0x57, 0x00, 0x18, 0xA7, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x04, 0x00,

@@ -156,7 +156,7 @@ async fn golden_rejections_close_the_connection(case: Case) {
                 raw.say(&[frame(8, &[0xA0]), bad.clone()].concat()).await;
                 None
             }
-            other => panic!("no place {other:?}"),
+            other => panic!("unknown decoder {other:?}"),
         };
         let why = why.map(|error| error.to_string());
         violation(case, &world.raw, &vector, why).await;

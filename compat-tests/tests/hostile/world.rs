@@ -113,8 +113,8 @@ impl World {
 
     /// What the neighbour sends is the next thing that arrives.
     pub(crate) async fn serves(&mut self, neighbour: &Raw) {
-        neighbour.say(&self.transfer(b"from next door")).await;
-        assert_eq!(self.arrival().await, Ok(b"from next door".to_vec()));
+        neighbour.say(&self.transfer(b"from another peer")).await;
+        assert_eq!(self.arrival().await, Ok(b"from another peer".to_vec()));
         neighbour.is_open();
     }
 

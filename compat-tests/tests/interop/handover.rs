@@ -15,7 +15,7 @@ use crate::patience::{PATIENCE, soon};
 
 /// Names the folder with the successor's identity and the held packets.
 const FOLDER: &str = "WEIDA_INTEROP_SUCCESSOR";
-const TEST: &str = "wire_30_18_clients_move_to_a_successor_process";
+const TEST: &str = "clients_move_to_a_successor_process";
 
 const CLIENTS: usize = 3;
 
@@ -115,7 +115,7 @@ async fn wire_30_18_clients_move_to_a_successor_process() {
         assert!(delay.is_zero(), "{delay:?}");
         let connected = soon(events.recv()).await.unwrap();
         let again = matches!(connected, client::PeerEvent::Connected { .. });
-        assert!(again, "nobody is refused: {connected:?}");
+        assert!(again, "the client reconnects: {connected:?}");
         assert_eq!(ask(requester).await, b"successor");
     }
     assert_eq!(soon(dial.join_all()).await, [b"successor"]);

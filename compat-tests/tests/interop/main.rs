@@ -3,10 +3,10 @@
 //! The suite is one file that names its two sides `server` and `client`. Ours against ours shows that a case is sound before
 //! the other two show that the two implementations agree.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 #![expect(
     clippy::duplicate_mod,
-    reason = "one suite, once per pair of implementations"
+    reason = "the suite is compiled once per pair of implementations"
 )]
 
 /// Each case over QUIC and over a local socket.

@@ -202,7 +202,10 @@ async fn wire_11_survey_collects_answers_and_refusals(via: Via) {
     let runtime = dialler();
     let surveyor = runtime.surveyor(client::Trust::by_address());
     let mut run = soon(surveyor.survey(b"?", LONG)).await.unwrap();
-    assert!(soon(run.next(16)).await.is_none(), "nobody is no error");
+    assert!(
+        soon(run.next(16)).await.is_none(),
+        "having no respondent is not an error"
+    );
     assert_eq!(run.respondents(), 0);
     let mut all = Vec::new();
     for _ in 0..3 {
@@ -238,7 +241,10 @@ async fn wire_11_survey_collects_answers_and_refusals(via: Via) {
     );
     assert_eq!(run.late(), 0);
     for (_, respondent) in &all {
-        assert!(stays_pending(respondent.accept()).await, "asked once each");
+        assert!(
+            stays_pending(respondent.accept()).await,
+            "each respondent got one request"
+        );
     }
 }
 

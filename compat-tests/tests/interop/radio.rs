@@ -153,7 +153,7 @@ async fn wire_15_4_radio_supersedes_and_expires(via: Via) {
     let mut second = radio.segment("v", server::SegmentTerms::default()).unwrap();
     assert!(
         soon(cut.read(&mut part)).await.is_err(),
-        "reset, not an end"
+        "the segment is reset"
     );
     second.write("whole").unwrap();
     assert_eq!(second.finish(), 1);
@@ -171,7 +171,7 @@ async fn wire_15_4_radio_supersedes_and_expires(via: Via) {
     soon(old.read_exact(&mut part)).await.unwrap();
     assert!(
         soon(old.read(&mut part)).await.is_err(),
-        "reset, not an end"
+        "the segment is reset"
     );
     eventually(|| {
         radio

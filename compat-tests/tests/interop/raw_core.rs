@@ -164,7 +164,7 @@ async fn copies_nobody_reads_are_dropped_and_counted(via: Via) {
     })
     .await;
     assert!(publisher.dropped() <= published);
-    assert_eq!(publisher.filter_count(), 1, "the subscription lives");
+    assert_eq!(publisher.filter_count(), 1, "the subscription is kept");
     // What was not dropped arrives, and reading makes room again.
     let copy = soon(subscriber.recv()).await.unwrap();
     assert_eq!(soon(copy.collect(1 << 20)).await.unwrap().len(), 50_000);
@@ -187,7 +187,7 @@ async fn copies_nobody_reads_are_dropped_and_counted(via: Via) {
     let done = soon(async {
         tokio::select! {
             done = reading => done,
-            () = last => unreachable!("it goes on"),
+            () = last => unreachable!("the loop never ends"),
         }
     });
     assert_eq!(done.await, b"done");

@@ -171,7 +171,11 @@ async fn wire_30_19_every_refusal_is_understood() {
             .map(drop)
             .unwrap_err();
         assert_eq!(error.to_string(), expected.to_string(), "{path}");
-        assert_eq!(asks.peer_count(), 1, "a refusal closes nothing");
+        assert_eq!(
+            asks.peer_count(),
+            1,
+            "a rejection keeps the connection open"
+        );
     }
 }
 
@@ -213,7 +217,7 @@ async fn wire_30_19_pushes_arrive_once_each_and_name_their_sender() {
             let job = soon("job", puller.recv()).await.unwrap();
             let body = soon("body", job.collect(4)).await.unwrap();
             let n = u32::from_be_bytes(body.try_into().unwrap()) as usize;
-            assert!(!std::mem::replace(&mut seen[n], true), "{n} came twice");
+            assert!(!std::mem::replace(&mut seen[n], true), "{n} arrived twice");
         }
     };
     tokio::join!(send, receive);

@@ -1,7 +1,7 @@
 //! Checks the shipped files with their own tools: dpkg, systemd, promtool, Helm, mdBook and
 //! actionlint.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod package;
 mod second_tier;

@@ -86,7 +86,7 @@ async fn done_when_4_a_cut_in_mid_flow_loses_nothing_that_was_acknowledged() {
             eventually(|| peer.seen().contains_key(&number), PATIENCE).await,
             "the flow runs before cut {cut}"
         );
-        assert_eq!(peer.cut(&gateway.fingerprint), 1, "a living connection");
+        assert_eq!(peer.cut(&gateway.fingerprint), 1, "one open connection");
         gateway.metric_reaches(REDIALS, cut as f64).await;
     }
     let status = publisher

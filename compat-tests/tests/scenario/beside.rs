@@ -133,8 +133,11 @@ buffer = {{ messages = 20 }}
     };
     sleep(away).await;
     let grown = resident().saturating_sub(before) >> 20;
-    assert!(grown < 8, "{grown} MiB more while nothing moves");
-    assert!(blocked.stdout().is_empty(), "nobody has its messages");
+    assert!(grown < 8, "memory grew by {grown} MiB while idle");
+    assert!(
+        blocked.stdout().is_empty(),
+        "blocked messages are not acknowledged"
+    );
 
     relay.restore();
     let dropped = gateway.sum("route_dropped_total").await as usize;

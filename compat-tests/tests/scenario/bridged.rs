@@ -79,7 +79,7 @@ async fn crossing(subscriber: &Subscriber, publish: &[&str]) -> (String, String)
         }
     };
     let crossed = tokio::time::timeout(PATIENCE, crossing).await;
-    crossed.expect("a message crosses")
+    crossed.expect("a message arrives")
 }
 
 async fn mosquitto_with_a_login(folder: &Path, password: &str) -> (Process, u16) {

@@ -71,7 +71,7 @@ async fn captured(labels: bool) -> [Vec<u8>; 2] {
     let delivered = r#"weida_gateway_route_delivered_total{route="readings"}"#;
     gateway.metric_reaches(delivered, 1.0).await;
     let more = tokio::time::timeout(Duration::from_millis(50), peer.connection.accept_uni());
-    assert!(more.await.is_err(), "one message, and nothing beside it");
+    assert!(more.await.is_err(), "only one message is sent");
     [hello, message]
 }
 

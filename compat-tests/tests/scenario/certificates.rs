@@ -91,10 +91,18 @@ async fn mqtt_9_1_a_certificate_is_who_a_client_is() {
     let (_, said) = publish("press", Some(&press), "press-8/temp").await;
     assert!(said.contains("uthor") || said.contains("135"), "{said}");
     let (code, said) = publish("none", None, "press-7/temp").await;
-    assert_ne!(code, Some(0), "no certificate, no session: {said}");
+    assert_ne!(
+        code,
+        Some(0),
+        "a client without a certificate is rejected: {said}"
+    );
     let stranger = TestCa::new().unwrap().client("press-7").unwrap();
     let (code, said) = publish("stranger", Some(&stranger), "press-7/temp").await;
-    assert_ne!(code, Some(0), "the name alone proves nothing: {said}");
+    assert_ne!(
+        code,
+        Some(0),
+        "a certificate from another CA is rejected: {said}"
+    );
     let others = |line: &String| line.ends_with(" hot") && !line.starts_with("press-7/temp");
     assert!(!subscriber.stdout().iter().any(others));
 }

@@ -45,6 +45,9 @@ async fn scenario_3_what_a_killed_broker_had_not_answered_is_sent_again() {
     }
     let (sent, unique) = (gateway.metric(sent).await.unwrap(), 5 * WINDOW);
     println!("{unique} messages through 5 kills, none missing, {sent} sent");
-    assert!(sent <= f64::from(2 * unique), "each once more at most");
+    assert!(
+        sent <= f64::from(2 * unique),
+        "each message is resent at most once"
+    );
     gateway.law_holds().await;
 }

@@ -72,7 +72,7 @@ to = {{ listen = "mqtt" }}
     // What is told now, and not what is kept.
     let told = Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-d", "-R", "-p", &ours.to_string()])
-        .args(["-q", "1", "-t", "r/#", "-F", "told %t=%p."])
+        .args(["-q", "1", "-t", "r/#", "-F", "live %t=%p."])
         .ready(Ready::Line("Subscribed".to_owned()))
         .ready_within(PATIENCE)
         .spawn()
@@ -88,10 +88,10 @@ to = {{ listen = "mqtt" }}
     are_equal(port, ours, &["r/c=2", "r/d=1"]).await;
     let crossed = r#"weida_gateway_route_received_total{route="values"}"#;
     let crossed = gateway.metric(crossed).await.unwrap();
-    println!("7 changes, {crossed} messages crossed");
-    assert!(told.line("told r/c=2.", PATIENCE).await.is_some());
+    println!("7 changes, {crossed} messages forwarded");
+    assert!(told.line("live r/c=2.", PATIENCE).await.is_some());
     let lines = told.stdout();
-    assert!(!lines.iter().any(|it| it.contains("told r/d")), "{lines:?}");
+    assert!(!lines.iter().any(|it| it.contains("live r/d")), "{lines:?}");
     // The broker may say twice what changed meanwhile: in the session, and among what it keeps.
     assert!(crossed <= 9.0, "no flood: {crossed}");
     gateway.law_holds().await;
@@ -238,7 +238,7 @@ to = {{ broker = "b" }}
         }
     };
     let copy = tokio::time::timeout(PATIENCE, first).await.unwrap();
-    let trace = copy.meta().trace.expect("the trace crossed");
+    let trace = copy.meta().trace.expect("the trace is forwarded");
     assert_eq!(trace.to_string(), parent);
     publish("plain", false).await;
     let plain = async {
@@ -250,7 +250,7 @@ to = {{ broker = "b" }}
             }
         }
     };
-    assert!(plain.await.is_none(), "nobody made one up");
+    assert!(plain.await.is_none(), "an untraced message gets no trace");
     let pusher = runtime.pusher(tls);
     pusher
         .connect(&format!("{}/in", gateway.weida))

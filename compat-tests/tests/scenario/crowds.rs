@@ -56,7 +56,7 @@ bind = "127.0.0.1:{admin}"
     publish("mine/x").await;
     assert!(
         reader.line("got mine/x", PATIENCE).await.is_some(),
-        "connected still"
+        "the client is still connected"
     );
     let page = http_get(&format!("http://127.0.0.1:{admin}"), "/api/v1/refusals").await;
     let audit = || std::fs::read_to_string(folder.join("data/audit.jsonl")).unwrap_or_default();
@@ -65,7 +65,7 @@ bind = "127.0.0.1:{admin}"
         let written = || audit().contains(&format!("\"op\":\"{op}\""));
         assert!(eventually(written, PATIENCE).await, "{op}: {}", audit());
     }
-    println!("2 refusals, on the page and in the audit log; the connection stayed");
+    println!("2 rejections in the admin API and the audit log; the connection stayed open");
 }
 
 /// Bulk over a thin line: whoever is at its other end is slow, not dead, in both directions.

@@ -131,11 +131,11 @@ async fn comes_back(signal: Signal, at: usize) -> usize {
         assert!(number("delivered") >= peer.distinct() as u64, "{summary}");
     }
     let before = acked(&publisher).len();
-    assert!(before < MESSAGES, "the end came in mid-flow");
+    assert!(before < MESSAGES, "the gateway stopped mid-flow");
     let again = Gateway::run_in(folder.path().to_owned(), &text).await;
     let status = publisher.wait(Duration::from_secs(110)).await.unwrap();
     assert_eq!(
-        status.expect("it ends").code(),
+        status.expect("the publisher exits").code(),
         Some(0),
         "{:?}",
         publisher.stderr()
@@ -149,7 +149,7 @@ async fn comes_back(signal: Signal, at: usize) -> usize {
         .collect();
     assert!(missing.is_empty(), "acknowledged and missing: {missing:?}");
     let extra: usize = seen.values().map(|times| *times as usize - 1).sum();
-    assert!(extra <= WINDOW, "{extra} duplicates after one end");
+    assert!(extra <= WINDOW, "{extra} duplicates after one restart");
     again.law_holds().await;
     extra
 }

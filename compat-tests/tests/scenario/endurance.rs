@@ -56,13 +56,13 @@ async fn scenario_5_an_outage_slows_the_producer_and_loses_nothing() {
     let (before, arrived) = (resident(&gateway).await, peer.distinct());
     sleep(outage()).await;
     let grown = resident(&gateway).await - before;
-    assert!(grown < 16.0, "{grown} MiB more while nothing moves");
-    assert_eq!(peer.distinct(), arrived, "nobody was there");
+    assert!(grown < 16.0, "memory grew by {grown} MiB while idle");
+    assert_eq!(peer.distinct(), arrived, "the peer was down");
     assert!(arrived < MESSAGES, "the outage came in mid-flow");
-    assert!(publisher.is_running(), "it waits");
+    assert!(publisher.is_running(), "the publisher is blocked");
     peer.come_back().await;
     let status = publisher.wait(PATIENCE * 3).await.unwrap();
-    let code = status.expect("it goes on").code();
+    let code = status.expect("the publisher exits").code();
     assert_eq!(code, Some(0), "{:?}", publisher.stderr());
     assert_eq!(publisher.stdout().len(), MESSAGES, "all acknowledged");
     assert_eq!(peer.distinct(), MESSAGES);
@@ -110,7 +110,8 @@ async fn scenario_5_drop_oldest_counts_what_is_missing() {
     )
     .await;
     let arrived = peer.distinct();
-    let dropped = all.unwrap_or_else(|| panic!("{arrived} there, and the counter says otherwise"));
+    let dropped =
+        all.unwrap_or_else(|| panic!("{arrived} arrived, which does not match the drop counter"));
     assert!(dropped > 0.0 && arrived >= 100, "{dropped} and {arrived}");
     gateway.law_holds().await;
     report(
@@ -231,7 +232,7 @@ to = {{ broker = "b", qos = 1 }}
         assert!(now.1 < files + 16.0, "{files} descriptors, now {}", now.1);
         if fifth > 0 {
             let cut = eventually(|| peer.cut(&gateway.fingerprint) == 1, PATIENCE).await;
-            assert!(cut, "no connection came back");
+            assert!(cut, "the gateway did not reconnect");
             broker.process.kill().unwrap();
             let delivered = r#"weida_gateway_route_delivered_total{route="out"}"#;
             let before = gateway.metric(delivered).await.unwrap();

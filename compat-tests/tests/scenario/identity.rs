@@ -93,7 +93,7 @@ bind = "127.0.0.1:{admin}"
         };
         let ((), meta) = tokio::join!(publishing, arriving);
         let Some(PeerIdentity::Key(peer)) = &meta.peer else {
-            panic!("the gateway proves its key")
+            panic!("the gateway authenticates with its key")
         };
         assert_eq!(peer.to_string(), gateway.fingerprint);
         assert_ne!(peer.to_string(), claim);
@@ -101,7 +101,7 @@ bind = "127.0.0.1:{admin}"
         assert_eq!(
             text.matches(claim).count(),
             0,
-            "the claim stands in what the peer sees: {text}"
+            "the peer sees the client ID: {text}"
         );
     }
     gateway.law_holds().await;
@@ -377,7 +377,7 @@ async fn s8_32_inward_no_label_becomes_a_peer() {
         }
     };
     let Some(PeerIdentity::Key(peer)) = copy.meta().peer else {
-        panic!("the gateway proves its key")
+        panic!("the gateway authenticates with its key")
     };
     assert_eq!(peer.to_string(), gateway.fingerprint);
     let shown = format!("{:?}", copy.meta());

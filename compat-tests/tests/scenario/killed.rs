@@ -172,7 +172,7 @@ async fn mqtt_13_5_a_killed_gateway_doubles_no_qos_2_message_of_the_broker() {
     gateway.metric_reaches(&pubcomps, all).await;
     let repeated = r#"weida_gateway_mqtt_dup_in_total{broker="b"}"#;
     let repeated = gateway.metric(repeated).await.unwrap();
-    assert!(repeated >= f64::from(WINDOW), "{repeated} came again");
+    assert!(repeated >= f64::from(WINDOW), "{repeated} were resent");
     let once: BTreeMap<u32, u32> = (0..=WINDOW).map(|number| (number, 1)).collect();
     let there = || world.peer.seen() == once;
     assert!(eventually(there, PATIENCE).await, "{:?}", world.peer.seen());

@@ -47,7 +47,7 @@ async fn scenario_10_sigterm_drains_within_its_bound() {
         .wait(Duration::from_secs(10))
         .await
         .unwrap()
-        .expect("it ends inside the bound");
+        .expect("the gateway exits within the bound");
     assert_eq!(status.code(), Some(0));
     // A deadline promised to users: `docker stop` gives ten seconds.
     assert!(begun.elapsed() < Duration::from_secs(10));

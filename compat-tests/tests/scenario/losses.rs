@@ -38,7 +38,7 @@ async fn mqtt_n7_retained_messages_are_no_state_of_weida() {
     };
     tokio::time::timeout(PATIENCE, crossing)
         .await
-        .expect("a live message crosses");
+        .expect("a live message arrives");
     assert_eq!(late.stdout(), ["passing"]);
     let arguments = ["-p", port.as_str(), "-C", "1", "-t", "state"];
     let (code, stdout, _) = finish("mosquitto_sub", &arguments, b"").await;
@@ -103,7 +103,7 @@ async fn mqtt_n1_only_mqtt_sessions_queue() {
             }
         };
         let crossed = tokio::time::timeout(PATIENCE, crossing).await;
-        crossed.expect("a live message crosses");
+        crossed.expect("a live message arrives");
     };
     let session = ["-c", "-i", "sleeper", "-t", "state"];
     mosquitto("mosquitto_sub", &[&session[..], &["-E"]].concat()).await;

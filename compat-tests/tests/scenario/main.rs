@@ -1,6 +1,6 @@
 //! The gateway as its users run it: the real binaries, real MQTT clients, weida peers in this process.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod across;
 mod at_least_once;

@@ -87,7 +87,7 @@ impl Other {
             if answer.is_some_and(|it| it.get("seq").is_some()) {
                 return;
             }
-            assert!(Instant::now() < until, "the stream takes nothing");
+            assert!(Instant::now() < until, "the stream accepts no messages");
             sleep(Duration::from_millis(20)).await;
         }
     }

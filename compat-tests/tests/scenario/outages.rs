@@ -170,7 +170,7 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
     let flows = tokio::time::timeout(Duration::from_secs(35), all).await;
     assert!(flows.is_ok(), "not all routes flow within 35 s");
     println!(
-        "2 routes flow {:?} after the last broker came",
+        "2 routes flow {:?} after the last broker started",
         begun.elapsed()
     );
     gateway.law_holds().await;
@@ -232,7 +232,7 @@ async fn scenario_4_a_frozen_broker_shows_and_is_found_again() {
     let begun = Instant::now();
     gateway.metric_reaches(&flowing, 1.0).await;
     println!(
-        "noticed after {noticed:?}, flows {:?} after it went on",
+        "detected after {noticed:?}, flows {:?} after the broker continued",
         begun.elapsed()
     );
     report("a frozen broker", &format!("noticed after {noticed:?}"));

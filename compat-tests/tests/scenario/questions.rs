@@ -267,7 +267,7 @@ delivery = "at-most-once"
     let arrived = subscriber.line("market/price/bread 3.20", PATIENCE).await;
     assert!(arrived.is_some(), "{:?}", subscriber.stdout());
     let weather = subscriber.line("weather", Duration::ZERO).await;
-    assert_eq!(weather, None, "nothing beside the filter");
+    assert_eq!(weather, None, "the filter excludes this topic");
     let delivered = r#"weida_gateway_route_delivered_total{route="prices"}"#;
     gateway.metric_reaches(delivered, 1.0).await;
     gateway.law_holds().await;

@@ -38,7 +38,7 @@ async fn done_when_1_a_message_crosses_from_mqtt_to_weida() {
     };
     tokio::time::timeout(PATIENCE, crossing)
         .await
-        .expect("a message crosses");
+        .expect("a message arrives");
     assert_eq!(subscriber.stdout(), ["21.5"]);
     let said = subscriber.stderr();
     assert_eq!(said[0], "subscribed");

@@ -1,9 +1,6 @@
 //! The gateway between an existing RabbitMQ, weida peers and AMQP 1.0 clients. [gateway 17] [amqp 16]
 
-#[expect(
-    dead_code,
-    reason = "the tests of the adapter ask more of a broker than these"
-)]
+#[expect(dead_code, reason = "the adapter's tests use more of this module")]
 #[path = "../amqp/rabbit.rs"]
 mod broker;
 mod joined;
@@ -326,7 +323,7 @@ async fn scenario_4_a_broker_that_hangs_is_no_running_one(
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    assert_eq!(now, Some(0.0), "two heartbeats without a word");
+    assert_eq!(now, Some(0.0), "two missed heartbeats");
     world.rabbit.process.signal(Signal::Cont).unwrap();
     gateway.metric_reaches(up, 1.0).await;
     client.put("in", "7").await;

@@ -94,7 +94,7 @@ bind = "127.0.0.1:{admin}"
         };
         assert!(
             eventually(said, PATIENCE).await,
-            "{what}: no word of {place} in {:#?}",
+            "{what}: {place} is not in {:#?}",
             gateway.process.stderr()
         );
         println!("{what}: rejected with {place}");
@@ -207,16 +207,16 @@ bind = "127.0.0.1:{admin}"
     );
     assert!(eventually(|| steady.distinct() == MESSAGES, PATIENCE).await);
     let repeated = steady.seen().values().filter(|times| **times > 1).count();
-    assert_eq!(repeated, 0, "nothing of the steady route came twice");
+    assert_eq!(repeated, 0, "the steady route has no duplicates");
     assert!(
         eventually(|| mended.distinct() == LOST, PATIENCE).await,
-        "{} of {LOST} held messages arrived at the mended address",
+        "{} of {LOST} queued messages arrived at the corrected address",
         mended.distinct()
     );
     assert_eq!(gateway.address("mqtt").await, format!("127.0.0.1:{port}"));
     let closed = gateway.sum("listener_closed_total").await;
     println!(
-        "reloaded in {took:?} after {during} of {MESSAGES} messages; {LOST} held ones arrived; {closed} connections closed"
+        "reloaded in {took:?} after {during} of {MESSAGES} messages; {LOST} queued ones arrived; {closed} connections closed"
     );
     gateway.law_holds().await;
 }
@@ -444,7 +444,7 @@ delivery = "at-most-once"
             }
         };
         let heard = tokio::time::timeout(PATIENCE, heard).await;
-        assert!(heard.is_ok(), "{payload} is not heard");
+        assert!(heard.is_ok(), "{payload} was not received");
     };
     hears(&stays, "before").await;
 
@@ -473,7 +473,10 @@ delivery = "at-most-once"
     let broker = r#"weida_gateway_broker_up{broker="b"}"#;
     assert_eq!(gateway.metric(broker).await, None);
     let one = &stays.connection_stats()[0];
-    println!("2 reloads, {} redials of who stayed", one.redials);
+    println!(
+        "2 reloads, {} reconnects of the existing subscriber",
+        one.redials
+    );
     assert_eq!(one.redials, 0);
     gateway.law_holds().await;
 }

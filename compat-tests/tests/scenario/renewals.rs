@@ -101,7 +101,10 @@ bind = "127.0.0.1:{admin}"
     }
     let counted = gateway.metric(accepted).await;
     // The first round edits only the route, which keeps the connection.
-    assert!(counted >= Some(3.0), "they are counted on: {counted:?}");
+    assert!(
+        counted >= Some(3.0),
+        "the counter survives reloads: {counted:?}"
+    );
     // Nothing changes for the socket, so nobody is disconnected.
     let grant = "[[grant]]\nwho = [\"user:ann\"]\nlisten = \"mqtt\"\nsubscribe = [\"a\"]\n";
     let same = configuration("two", 50, "2MiB") + grant;

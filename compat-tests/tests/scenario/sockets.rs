@@ -64,7 +64,7 @@ impl Socket {
             let look = || async { self.process.stdout().get(self.answers).cloned() };
             // Longer than its own patience, so that it is heard what was missing.
             let line = weida_testkit::eventually_some(look, PATIENCE * 2).await;
-            let line = line.unwrap_or_else(|| panic!("no answer: {:?}", self.process.stderr()));
+            let line = line.unwrap_or_else(|| panic!("no response: {:?}", self.process.stderr()));
             self.answers += 1;
             let mut answer: Value = serde_json::from_str(&line).unwrap();
             if let Some(more) = answer["some"].as_array_mut() {

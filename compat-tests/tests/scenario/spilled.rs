@@ -40,7 +40,7 @@ async fn scenario_5_spilled_messages_outlive_a_kill_and_arrive_in_order() {
         .wait(Duration::from_secs(90))
         .await
         .unwrap()
-        .expect("nobody waits for the destination");
+        .expect("the publisher does not wait for the destination");
     assert_eq!(status.code(), Some(0), "{:?}", publisher.stderr());
     let waits = r#"weida_gateway_route_queued{route="readings"}"#;
     gateway.metric_reaches(waits, MESSAGES as f64).await;

@@ -76,7 +76,10 @@ memory_max = "224MiB"
         CLIENTS * usize::from(EACH)
     );
     assert!(full < 320, "{full} MiB");
-    assert!(passed.is_some(), "{after} MiB when all is over");
+    assert!(
+        passed.is_some(),
+        "{after} MiB after the backlog was delivered"
+    );
     let (_, code) = session(gateway.mqtt_port, &connect("new", None)).await;
     assert_eq!(code, 0);
     gateway.law_holds().await;

@@ -120,7 +120,11 @@ async fn scenario_35_an_earlier_release_can_be_replaced() {
         let gateway = Gateway::run_in(folder, &text).await;
         peer.come_back().await;
         let all = eventually(|| peer.distinct() == KEPT, PATIENCE).await;
-        assert!(all, "{} of {KEPT} came out of the spool", peer.distinct());
+        assert!(
+            all,
+            "{} of {KEPT} were delivered from the spool",
+            peer.distinct()
+        );
         assert!(peer.order().is_sorted(), "{:?}", peer.order());
         let reader = reader(gateway.mqtt_port).await;
         let last = format!("got kept/x {}", KEPT - 1);

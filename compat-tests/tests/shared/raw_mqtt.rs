@@ -30,7 +30,7 @@ impl Client {
     pub(crate) async fn hears(&mut self, expected: &[u8]) {
         let mut found = vec![0; expected.len()];
         let read = tokio::time::timeout(PATIENCE, self.0.read_exact(&mut found));
-        read.await.expect("an answer in time").unwrap();
+        read.await.expect("a response in time").unwrap();
         assert_eq!(found, expected);
     }
 

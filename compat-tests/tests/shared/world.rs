@@ -201,7 +201,7 @@ impl Gateway {
         let here = sum("route_in_flight") + sum("route_queued");
         assert!(
             (received - ended - here).abs() < 0.5,
-            "received {received}, ended {ended}, here {here}\n{text}"
+            "received {received}, finished {ended}, pending {here}\n{text}"
         );
     }
 }
@@ -231,7 +231,7 @@ fn admin_address(configuration: &str) -> String {
     let address = named.expect("a scenario's configuration names the admin address");
     assert!(
         !address.ends_with(":0"),
-        "the admin port is taken before the start"
+        "the admin port must be chosen before the start"
     );
     format!("http://{address}")
 }
@@ -358,7 +358,7 @@ bind = "127.0.0.1:{admin}"
 
 pub(crate) async fn ended(gateway: &mut Gateway, within: Duration) -> Option<i32> {
     let status = gateway.process.wait(within).await.unwrap();
-    status.expect("it ends inside the bound").code()
+    status.expect("the gateway exits in time").code()
 }
 
 pub(crate) const GENERATION: &str = "weida_gateway_config_generation";

@@ -1,6 +1,6 @@
 //! weida-zmq against the `zeromq` crate, in both roles. That crate supports only TCP and NULL.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod refuse;
 

@@ -24,7 +24,7 @@ fn with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
 }
 
 async fn within<T>(wait: impl Future<Output = T>) -> T {
-    timeout(LIMIT, wait).await.expect("in time")
+    timeout(LIMIT, wait).await.expect("timed out")
 }
 
 async fn until(mut holds: impl FnMut() -> bool) {
@@ -85,7 +85,10 @@ async fn a_wrong_password_is_told_both_ways() {
         assert_eq!(refused.value, 400, "{mechanism}");
         let seen = peer.done().await;
         assert_eq!(seen["events"][heard], 1, "{mechanism}: {seen}");
-        assert_eq!(seen["events"]["CONNECTED"], 1, "it stays away: {seen}");
+        assert_eq!(
+            seen["events"]["CONNECTED"], 1,
+            "libzmq must not reconnect: {seen}"
+        );
     }
 
     let context = Context::new();
@@ -140,7 +143,7 @@ async fn queues_end_and_overflow_as_libzmq_expects() {
         push.send(numbered(number)).await.unwrap();
     }
     push.disconnect(&endpoint).unwrap();
-    assert!(push.try_send("for nobody").is_err());
+    assert!(push.try_send("no peer").is_err());
     assert_eq!(peer.done().await, json!(10));
 
     let pull = PullSocket::with_options(&context, with(|o| o.conflate = true)).unwrap();
@@ -166,7 +169,11 @@ async fn queues_end_and_overflow_as_libzmq_expects() {
         publisher.counters().dropped_hwm > 0
     })
     .await;
-    assert_eq!(publisher.peers().len(), 1, "slow is not gone");
+    assert_eq!(
+        publisher.peers().len(),
+        1,
+        "a slow subscriber stays connected"
+    );
     peer.go().await;
     peer.done().await;
 }

@@ -121,7 +121,7 @@ async fn marks(library: Library) {
     let mut sent = 0;
     while push.send(large(sent)).await.is_ok() {
         sent += 1;
-        assert!(sent < 1000, "never stops");
+        assert!(sent < 1000, "the sender was never blocked");
     }
     assert!(sent >= 20, "{sent}");
     push.set_option(LiveOption::SendTimeout(None)).unwrap();

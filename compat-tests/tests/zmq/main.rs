@@ -1,6 +1,6 @@
 //! weida-zmq against two builds of libzmq: the one in pyzmq, and the system's through C.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 #![expect(
     clippy::print_stdout,
     reason = "the last case printed is the one that failed"

@@ -98,9 +98,9 @@ impl Peer {
     async fn answer(&mut self) -> Value {
         let line = timeout(LIMIT, self.output.next_line())
             .await
-            .expect("in time")
+            .expect("timed out")
             .unwrap();
-        serde_json::from_str(&line.expect("the process lives")).unwrap()
+        serde_json::from_str(&line.expect("the peer process exited")).unwrap()
     }
 }
 

@@ -557,11 +557,11 @@ mod tests {
         assert_eq!(roles(&file, HEX), None);
         let broken = Secret::new(format!("view:{HEX}\noperator:{other}\n"));
         assert_eq!(tokens(&broken), Err(2));
-        let spaced = format!("# who looks\n\nview:{HEX}\n");
+        let spaced = format!("# viewers\n\nview:{HEX}\n");
         assert_eq!(roles(&spaced, "secret"), Some((1, Role::View)));
         for (text, line) in [
             (format!("operator:{HEX}"), 1),
-            ("# nobody\n".to_owned() + "\n#", 1),
+            ("# empty\n".to_owned() + "\n#", 1),
             ("one\ntwo".to_owned(), 1),
         ] {
             assert_eq!(tokens(&Secret::new(text)), Err(line));

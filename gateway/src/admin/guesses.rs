@@ -92,12 +92,15 @@ mod tests {
         assert!(guesses.is_over(one, start));
         assert!(
             !guesses.is_over(two, start),
-            "another address is not touched"
+            "other addresses are not throttled"
         );
         let later = start + WINDOW;
         assert!(!guesses.is_over(one, later));
         guesses.count(one, later);
-        assert!(!guesses.is_over(one, later), "a new minute begins at one");
+        assert!(
+            !guesses.is_over(one, later),
+            "a new window restarts the count"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -111,6 +114,10 @@ mod tests {
         assert_eq!(guesses.0.lock().unwrap().len(), MAX_ADDRESSES);
         let later = now + WINDOW;
         guesses.count(of(MAX_ADDRESSES * 3), later);
-        assert_eq!(guesses.0.lock().unwrap().len(), 1, "old ones make room");
+        assert_eq!(
+            guesses.0.lock().unwrap().len(),
+            1,
+            "expired entries are evicted"
+        );
     }
 }

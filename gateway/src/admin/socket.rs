@@ -77,10 +77,10 @@ mod tests {
         drop(served);
         let (_again, newer) = SocketFile::bind(&at("a")).unwrap();
         drop(file);
-        assert!(at("a").path.exists(), "the newer one stays");
+        assert!(at("a").path.exists(), "the newer socket must remain");
         drop(newer);
         assert!(!at("a").path.exists());
-        fs::write(at("b").path, "a letter").unwrap();
+        fs::write(at("b").path, "not a socket").unwrap();
         let other = SocketFile::bind(&at("b")).unwrap_err();
         assert_eq!(other.kind(), io::ErrorKind::AlreadyExists);
     }

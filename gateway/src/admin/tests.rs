@@ -229,7 +229,7 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     assert_eq!(
         page["status"],
         serde_json::Value::Null,
-        "status wants its token"
+        "the status requires a token"
     );
     script.store_fails.store(true, Ordering::Relaxed);
     let (code, body) = ready("/readyz");
@@ -245,7 +245,7 @@ fn gateway_7_2_readyz_follows_the_life_of_the_process() {
     state.set_draining();
     let (code, body) = ready("/readyz");
     assert_eq!((code, body.contains("draining")), (503, true));
-    assert_eq!(ready("/livez").0, 200, "draining is alive");
+    assert_eq!(ready("/livez").0, 200, "a draining gateway is live");
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn gateway_10_one_connection_too_many_is_answered_503() {
     while get(server.address(), "/livez", "").0 != 200 {
         assert!(
             begun.elapsed() < Duration::from_secs(10),
-            "no place came back"
+            "the permit was not released"
         );
     }
 }
@@ -567,7 +567,7 @@ fn gateway_4_odd_requests_are_answered_or_closed() {
     assert_eq!(
         ask(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"),
         Some(200),
-        "the valid neighbour"
+        "a valid request succeeds"
     );
     let long_header = [
         b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-long: ".as_slice(),

@@ -55,7 +55,7 @@ pub(super) fn run(common: &Common, arguments: &Arguments) -> u8 {
         if !matches!(code, OK | NOT_READY) {
             return code;
         }
-        #[expect(clippy::disallowed_methods, reason = "a command has one thread")]
+        #[expect(clippy::disallowed_methods, reason = "the command is single-threaded")]
         std::thread::sleep(Duration::from_secs(1));
     }
 }

@@ -298,7 +298,7 @@ mod tests {
             (after.peer_text(), after.peer),
             (Some("sha256:00".into()), None)
         );
-        assert_eq!(after.id, before.id, "a destination knows it again");
+        assert_eq!(after.id, before.id, "the ID must survive for deduplication");
         assert!(after.redeliverable);
     }
 }

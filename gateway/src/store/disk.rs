@@ -60,7 +60,7 @@ impl<E: Engine> DiskStore<E> {
 
     async fn ask(&self, work: Work, bytes: usize) -> Result<Answer, StoreError> {
         let cost = (bytes + REQUEST_BYTES).min(INBOX_BYTES);
-        let cost = u32::try_from(cost).expect("the inbox is smaller than 4 GiB");
+        let cost = u32::try_from(cost).expect("the queue is smaller than 4 GiB");
         let room = Arc::clone(&self.room).acquire_many_owned(cost).await;
         let room = room.map_err(|_| StoreError::Closed)?;
         let (answer, answered) = oneshot::channel();

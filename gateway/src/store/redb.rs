@@ -265,7 +265,7 @@ struct OpenDatabase<'a>(RwLockReadGuard<'a, Option<Database>>);
 
 impl OpenDatabase<'_> {
     fn get(&self) -> &Database {
-        self.0.as_ref().expect("looked at when it was taken")
+        self.0.as_ref().expect("checked when the guard was created")
     }
 }
 

@@ -453,7 +453,7 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len() as u64, REFUSALS + 2);
-        assert!(is_chained(&lines[..2]), "the torn line is named too");
+        assert!(is_chained(&lines[..2]), "the chain includes the torn line");
     }
 
     /// What somebody put into a request fills no disk.

@@ -305,8 +305,8 @@ mod tests {
         let followed = demand.follow(&subscriber, &mut held);
         tokio::select! {
             () = test => {}
-            () = async { tokio::join!(dialled, followed); } => panic!("it ended by itself"),
-            () = tokio::time::sleep(Duration::from_secs(30)) => panic!("the filters never came"),
+            () = async { tokio::join!(dialled, followed); } => panic!("the connection tasks ended early"),
+            () = tokio::time::sleep(Duration::from_secs(30)) => panic!("timed out waiting for the filters"),
         }
     }
 }

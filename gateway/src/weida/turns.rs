@@ -185,7 +185,7 @@ mod tests {
         let taken = (0..).take_while(|n| turns.arrive(0, *n).is_ok());
         assert_eq!(taken.count(), MAX_WAITING);
         let held = turns.next().unwrap();
-        assert!(turns.next().is_none(), "half of the places");
+        assert!(turns.next().is_none(), "a peer gets half of the capacity");
         for peer in 1..5000 {
             turns.arrive(peer, 0).unwrap();
             assert!(turns.next().is_some());

@@ -1,6 +1,6 @@
 //! The commands, run as real processes: their output, exit codes and files.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod bridge;
 mod init;
@@ -158,7 +158,7 @@ fn passwd_sets_verifies_lists_and_deletes() {
     assert_eq!(
         text(&run(&["list"], "").stdout),
         "alice\nbob\n",
-        "a user keeps the place"
+        "updating a user keeps the order"
     );
     assert_eq!(run(&["delete", "alice"], "").status.code(), Some(0));
     assert_eq!(run(&["delete", "alice"], "").status.code(), Some(1));
@@ -522,7 +522,7 @@ fn identity_show_refuses_a_key_that_everybody_can_read() {
     assert!(said.contains("chmod o-rwx"), "{said}");
     assert!(output.stdout.is_empty());
     let output = gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
-    assert_eq!(output.status.code(), Some(1), "a folder is no key");
+    assert_eq!(output.status.code(), Some(1), "a folder is not a key file");
 }
 
 /// What the gateway of a test answers, in order, whatever is asked.
@@ -538,7 +538,7 @@ fn answering(answers: Vec<(u16, &'static str)>) -> (String, std::thread::JoinHan
             let mut some = [0; 512];
             while !request.ends_with(b"\r\n\r\n") {
                 let read = stream.read(&mut some).unwrap();
-                assert_ne!(read, 0, "half a request");
+                assert_ne!(read, 0, "incomplete request");
                 request.extend_from_slice(&some[..read]);
             }
             let answer = format!("HTTP/1.1 {code} X\r\nconnection: close\r\n\r\n{body}");
@@ -568,7 +568,7 @@ fn status_says_what_a_token_would_open_and_when_it_is_wrong() {
 
     let (url, served) = answering(answers((401, "{}")));
     let output = ask(&url, &[]);
-    assert_eq!(output.status.code(), Some(0), "ready is ready");
+    assert_eq!(output.status.code(), Some(0), "readiness needs no token");
     assert!(text(&output.stdout).contains("ready     yes"));
     assert!(
         text(&output.stderr).contains("--token-file"),
@@ -652,17 +652,13 @@ fn identity_rotate_makes_the_next_key() {
         let (out, said) = (text(&output.stdout), text(&output.stderr));
         (output.status.code(), out.to_owned(), said.to_owned())
     };
-    assert_eq!(
-        run(&["rotate"]).0,
-        Some(1),
-        "there is none to take over from"
-    );
+    assert_eq!(run(&["rotate"]).0, Some(1), "there is no key to rotate");
     let (_, first, _) = run(&["init"]);
     let (code, next, said) = run(&["rotate", "--overlap", "1h"]);
     assert_eq!(code, Some(0), "{said}");
     assert!(next.starts_with("sha256:") && next != first);
     assert_eq!(mode(&folder.path().join("id.key.next")), 0o600);
-    assert_eq!(run(&["rotate"]).0, Some(1), "one waits already");
+    assert_eq!(run(&["rotate"]).0, Some(1), "a rotation is already pending");
     let (_, shown, said) = run(&["show"]);
     assert!(shown.starts_with(first.trim()), "{shown}");
     assert!(said.contains(next.trim()), "{said}");

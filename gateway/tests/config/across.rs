@@ -167,7 +167,7 @@ to = {{ broker = "{broker}" }}"##
 fn one_typo_is_one_error() {
     let text = super::BASE.replacen("bind = ", "bnd = ", 1);
     let (text, _grant_at_that_listener) = text.rsplit_once("[[grant]]").unwrap();
-    let report = load_with(text, &[]).expect_err("it has no address");
+    let report = load_with(text, &[]).expect_err("the listener has no address");
     assert_eq!(report.error_count(), 1, "{}", report.to_text(false));
     assert_eq!(report.entries()[0].help, "did you mean `bind`?");
 }
@@ -180,7 +180,7 @@ fn bridge_between_two_brokers_needs_no_listener() {
     let gateway = "[gateway]\ndata_dir = \"data\"\n";
     let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\nto = { broker = \"far\", topic = \"b/{rest}\" }\n";
     let text = format!("{gateway}{}{}{route}", broker("near"), broker("far"));
-    let config = load_with(&text, &[]).expect("it is good").0;
+    let config = load_with(&text, &[]).expect("the configuration is valid").0;
     assert!(config.listeners().next().is_none());
     assert_eq!(codes(load_with(gateway, &[])), ["E009"]);
 }

@@ -391,7 +391,7 @@ fn amqp_15_keys_are_named_with_their_reasons() {
     ] {
         assert!(EXAMPLE.contains(written), "{written}");
         let Err(report) = load_with(&EXAMPLE.replacen(written, instead, 1), &[]) else {
-            panic!("not refused: {instead}");
+            panic!("not rejected: {instead}");
         };
         let said = report.to_text(false);
         assert!(said.contains(key), "{said}");

@@ -111,7 +111,7 @@ fn cells(line: &str) -> Vec<&str> {
 #[test]
 fn the_table_of_pairs_says_what_check_says() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/pairs.md");
-    let page = std::fs::read_to_string(page).expect("the page is there");
+    let page = std::fs::read_to_string(page).expect("the page exists");
     let table = page
         .lines()
         .skip_while(|line| !line.starts_with("| From |"));

@@ -4,12 +4,10 @@ use crate::{BASE, load_with};
 
 /// The route of [`BASE`] with other ends and promises.
 fn with_route(ends: &str, promises: &str) -> String {
-    let (head, rest) = BASE
-        .split_once("from = ")
-        .expect("the base has one route, which begins so");
+    let (head, rest) = BASE.split_once("from = ").expect("the base has one route");
     let (_, grants) = rest
         .split_once("delivery = \"at-most-once\"\n")
-        .expect("and ends so");
+        .expect("the route ends with its delivery key");
     format!("{head}{ends}\n{promises}\n{grants}")
 }
 

@@ -1,6 +1,6 @@
 //! Loop detection, conditions and header changes of routes between real adapters.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Runs the example of `docs/writing-an-adapter.md` in a real gateway.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod failures;
 mod lines;

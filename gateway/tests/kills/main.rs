@@ -3,7 +3,7 @@
 //!
 //! Twenty kills; a hundred with `WEIDA_LONG`.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod client;
 
@@ -113,7 +113,7 @@ async fn scenario_11_mqtt_18_24_kills_under_load_lose_and_double_nothing() {
         // At least so much between two kills; where in an exchange each of them hits is left to chance.
         let enough = told.load(Ordering::Relaxed) + 100 + kill % 7;
         let busy = eventually(|| told.load(Ordering::Relaxed) >= enough, PATIENCE).await;
-        assert!(busy, "the load goes on after kill {kill}");
+        assert!(busy, "no progress after kill {kill}");
         process.kill().unwrap();
         let (next, address) = start(folder.path()).await;
         process = next;

@@ -105,5 +105,8 @@ async fn gateway_9_unfinished_questions_keep_nobody_else_out() {
         .unwrap();
     // Each is given up after a while: had the other peer waited for them, half of them would be over.
     let ended = tokio::time::timeout(std::time::Duration::ZERO, &mut begun[100].1).await;
-    assert!(ended.is_err(), "it was answered behind the others");
+    assert!(
+        ended.is_err(),
+        "the query waited behind the unfinished ones"
+    );
 }

@@ -81,7 +81,7 @@ async fn stalled_destination_behind_the_hub_gets_one_copy() {
     let hub = hub().await;
     let site = site(&hub).await;
     let sent = site.offer("r", numbered(20));
-    eventually("the hub has them", || hub.row("r").received == 20).await;
+    eventually("delivery to the hub", || hub.row("r").received == 20).await;
     sleep(OUTAGE).await;
     assert_eq!((site.row("r").in_flight, hub.row("r").received), (20, 20));
     expect_in_order(&mut hub.sink("r"), 20).await;
@@ -149,7 +149,7 @@ async fn messages_that_a_stopping_hub_holds_stay_at_the_site() {
     let hub = hub().await;
     let site = site(&hub).await;
     let _sent = site.offer("r", numbered(20));
-    eventually("the hub has them", || hub.row("r").received == 20).await;
+    eventually("delivery to the hub", || hub.row("r").received == 20).await;
     hub.close_routes();
     eventually("the refusal", || {
         site.state("r").1.contains("cannot take messages")
@@ -202,7 +202,7 @@ async fn order_is_kept_without_a_round_trip_per_message() {
         let hub = hub().await;
         let site = Gate::start(&site_route(&hub, "r", rest)).await;
         let _sent = site.offer("r", numbered(200));
-        eventually("all at the hub", || hub.row("r").received == 200).await;
+        eventually("delivery to the hub", || hub.row("r").received == 200).await;
         expect_in_order(&mut hub.sink("r"), 200).await;
     }
 }
@@ -259,7 +259,7 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
     let site = site(&hub).await;
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
-    eventually("the hub has them", || hub.row("r").received == 10).await;
+    eventually("delivery to the hub", || hub.row("r").received == 10).await;
     hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER))
         .await;
     let _rest = site.offer("r", messages);

@@ -62,7 +62,7 @@ async fn issue_2_numbered_pushes_arrive_exactly_once() {
     gate.reached("up").await;
     let acknowledged = tokio::time::timeout(Duration::from_secs(120), send_all(&gate, MESSAGES));
     assert_eq!(acknowledged.await.unwrap().len(), MESSAGES as usize);
-    eventually("all of them", || {
+    eventually("all messages", || {
         seen.lock().unwrap().len() == MESSAGES as usize
     })
     .await;
@@ -94,13 +94,13 @@ async fn issue_2_nothing_acknowledged_is_missing_when_the_connection_is_cut() {
     });
     let acknowledged = tokio::time::timeout(Duration::from_secs(120), send_all(&gate, MESSAGES));
     let acknowledged = acknowledged.await.unwrap();
-    within("the cuts", cutter.join_all()).await;
+    within("the disconnects", cutter.join_all()).await;
     assert_eq!(
         acknowledged.len(),
         MESSAGES as usize,
-        "at-least-once gives none up"
+        "an at-least-once route drops nothing"
     );
-    eventually("all of them", || {
+    eventually("all messages", || {
         let seen = seen.lock().unwrap();
         acknowledged.iter().all(|number| seen.contains_key(number))
     })
@@ -112,7 +112,10 @@ async fn issue_2_nothing_acknowledged_is_missing_when_the_connection_is_cut() {
         .filter(|times| **times > 1)
         .count() as u64;
     let row = gate.row("up");
-    assert!(twice <= row.duplicates_possible, "{twice} came twice");
+    assert!(
+        twice <= row.duplicates_possible,
+        "{twice} messages arrived twice"
+    );
     assert!(row.duplicates_possible <= row.indeterminate);
     assert_eq!(
         (row.delivered, row.dropped.total(), row.difference()),

@@ -103,7 +103,10 @@ async fn dr_4_a_push_refused_by_a_draining_peer_reaches_its_successor() {
     assert_eq!(got, body);
     let row = gate.row("up");
     assert_eq!((row.delivered, row.dropped.total()), (1, 0));
-    assert_eq!(row.duplicates_possible, 0, "a drain takes nothing");
+    assert_eq!(
+        row.duplicates_possible, 0,
+        "a draining peer accepts nothing"
+    );
 }
 
 /// The same for a request, although the route may not repeat one: nothing was taken.
@@ -149,7 +152,7 @@ async fn dr_4_a_request_refused_by_a_draining_peer_reaches_its_successor() {
     });
     let outcome = end.await.remove(0);
     let Outcome::Reply(reply) = outcome else {
-        panic!("no reply but {outcome:?}; {:?}", gate.route("up"))
+        panic!("expected a reply, got {outcome:?}; {:?}", gate.route("up"))
     };
     assert_eq!(reply.payload, "opened");
     assert_eq!(gate.row("up").delivered, 1);

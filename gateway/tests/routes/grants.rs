@@ -110,7 +110,7 @@ async fn gateway_11_an_ungranted_push_is_rejected() {
     .await;
     assert!(matches!(heard, weida::Error::Rejected), "{heard:?}");
     assert_eq!(refused(&gate, RefusedOp::Publish), 1);
-    assert_eq!(pusher.peer_count(), 1, "the connection lives");
+    assert_eq!(pusher.peer_count(), 1, "the connection stays open");
 
     let pusher = friend.runtime.pusher(friend.client(&gate));
     within("connect", pusher.connect(&gate.url("/to-mqtt")))

@@ -1,6 +1,6 @@
 //! Routes with a weida end, over real QUIC connections to a peer. The test is the other end.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod acl_query;
 mod across;

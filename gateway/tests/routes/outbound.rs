@@ -236,7 +236,7 @@ async fn gateway_rule_6_a_silent_destination_is_seen() {
     let gate = Gate::start(&dialled("push", &url, rest)).await;
     gate.reached("up").await;
     let _answer = gate.offer("up", [message("plant.1", vec![0; 1 << 20])]);
-    eventually("the silence is seen", || {
+    eventually("the route state", || {
         gate.state("up").1.contains("has not acknowledged")
     })
     .await;

@@ -242,7 +242,7 @@ async fn gateway_9_a_stalled_peer_holds_up_nobody_else() {
         let meta = TransferMeta::default().with_topic("whole");
         pusher.send_with(meta, b"x").await.unwrap();
         let delivery = tokio::time::timeout(Duration::from_secs(10), queue.next()).await;
-        let delivery = delivery.expect("it does not wait for the others");
+        let delivery = delivery.expect("the delivery does not wait for the unfinished transfers");
         assert_eq!(delivery.envelope.topic.as_str(), "whole");
         delivery.settle(Outcome::Receipt);
     }
@@ -275,7 +275,10 @@ async fn br_8_a_blocked_route_holds_its_pushers() {
     }
     let route = gate.route("down");
     eventually("the block", || route.engine().blocked_sources() > 0).await;
-    assert!(gate.row("down").received <= 4, "room for four");
+    assert!(
+        gate.row("down").received <= 4,
+        "the route holds at most four messages"
+    );
     let mut seen = std::collections::BTreeSet::new();
     while seen.len() < 500 {
         let delivery = within("the next delivery", queue.next()).await;

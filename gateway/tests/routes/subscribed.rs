@@ -171,7 +171,7 @@ async fn gateway_rule_7_a_publisher_that_closes_over_filters_is_tried_again() {
     // Whether a close comes while the filters are written or after that is a matter of luck; that nobody feeds the route is
     // its state either way.
     let state = |name: &str| gate.route(name).state(tokio::time::Instant::now()).0;
-    eventually("the routes say so", || {
+    eventually("the retrying state", || {
         ["a", "b"].map(state) == [RouteState::Retrying; 2]
     })
     .await;
@@ -201,10 +201,10 @@ async fn gateway_rule_6_a_publisher_that_is_away_shows_in_the_state() {
     let port = binding.local_addr().port();
     let gate = Gate::start(&route("a", &peer.url(&binding, "/md"), "#")).await;
     let state = || gate.route("a").state(tokio::time::Instant::now());
-    eventually("it is reached", || state().0 == RouteState::Idle).await;
+    eventually("the connection", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
     within("the end", peer.runtime.shutdown()).await;
-    eventually("it is away", || {
+    eventually("the disconnect", || {
         gate.state("a").1.contains("is disconnected")
     })
     .await;
@@ -215,5 +215,5 @@ async fn gateway_rule_6_a_publisher_that_is_away_shows_in_the_state() {
     };
     let _publisher = again.listener.publisher("/md").unwrap();
     let _binding = again.bind(port).await;
-    eventually("it is back", || state().0 == RouteState::Idle).await;
+    eventually("the reconnect", || state().0 == RouteState::Idle).await;
 }

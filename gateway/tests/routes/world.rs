@@ -41,7 +41,7 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     while !condition() {
         assert!(
             Instant::now() < deadline,
-            "{what} did not come true within {PATIENCE:?}"
+            "timed out after {PATIENCE:?} waiting for {what}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -1,5 +1,5 @@
 //! The gateway as a process, and what its operator sees of it. [gateway 4, 6.1, 7, 14]
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod brokers;
 mod clients;

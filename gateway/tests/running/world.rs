@@ -33,7 +33,10 @@ auth = ["anonymous"]
 pub(crate) fn until(mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < deadline, "it never came true");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for the condition"
+        );
         #[expect(clippy::disallowed_methods, reason = "the gateway is another process")]
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -30,7 +30,7 @@ pub fn frame_head(data: &[u8]) {
             .max(MAX_PREAMBLE_LEN);
         assert!(
             decoder.buffered_bytes() <= bound.min(data.len()),
-            "a head holds what arrived"
+            "the decoder buffers only received bytes"
         );
         if !matches!(chunked, Ok(None)) {
             break;
@@ -68,7 +68,7 @@ pub fn local_chunks(data: &[u8]) {
     assert_eq!(
         whole,
         chunks(rest.chunks(step)),
-        "where reads split is invisible"
+        "read boundaries do not affect the result"
     );
 }
 
@@ -83,14 +83,17 @@ fn chunks<'a>(
         loop {
             match decoder.next(&mut input) {
                 Ok(Some(local::Piece::Payload(bytes))) => {
-                    assert!(!bytes.is_empty(), "no piece is empty");
+                    assert!(!bytes.is_empty(), "payload events are never empty");
                     payload.extend_from_slice(&bytes);
                 }
                 Ok(None) => break,
                 end => return (payload, end),
             }
         }
-        assert!(input.is_empty(), "what is not the end is taken");
+        assert!(
+            input.is_empty(),
+            "all input is consumed until the stream ends"
+        );
     }
     (payload, Ok(None))
 }
@@ -168,7 +171,7 @@ pub fn datagrams(data: &[u8]) {
     assert_eq!(
         whole,
         records(data.chunks(step)),
-        "where reads split is invisible"
+        "read boundaries do not affect the result"
     );
     for record in whole.0 {
         assert!(record.len() <= LOCAL_MAX_DATAGRAM);
@@ -207,7 +210,7 @@ fn records<'a>(reads: impl Iterator<Item = &'a [u8]>) -> (Vec<Bytes>, bool) {
         }
         assert!(
             decoder.buffered_bytes() < LOCAL_MAX_DATAGRAM.saturating_add(8),
-            "at most one record that is not whole"
+            "at most one partial record is buffered"
         );
     }
     (taken, decoder.is_cut())
@@ -303,6 +306,6 @@ fn check_extensions(data: &DataHeader<'_>) {
     let owned = ExtensionsBuf::from(data.extensions);
     assert!(
         owned.as_extensions().iter().eq(data.extensions.iter()),
-        "nothing is lost on the way"
+        "copying preserves all extensions"
     );
 }

@@ -109,7 +109,7 @@ pub(crate) async fn run() -> Result<(Vec<Fate>, Vec<String>)> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let (fates, ledger) = run().await?;
-    #[expect(clippy::print_stdout, reason = "an example shows what it does")]
+    #[expect(clippy::print_stdout, reason = "the example prints its result")]
     {
         println!("outcomes: {fates:?}, stored orders: {ledger:?}");
     }

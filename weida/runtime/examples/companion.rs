@@ -100,7 +100,7 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     for (verdict, copies) in run().await? {
-        #[expect(clippy::print_stdout, reason = "an example shows what it does")]
+        #[expect(clippy::print_stdout, reason = "the example prints its result")]
         {
             println!("authorized: {verdict}, messages sent: {copies}");
         }

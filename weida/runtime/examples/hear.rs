@@ -4,7 +4,7 @@
 //! weida-gateway quickstart --demo
 //! cargo run -p weida@0.2.0 --example hear -- 'weida://sha256:...@127.0.0.1:7443'
 //! ```
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its result")]
 
 use weida::{Runtime, RuntimeConfig, TransferMeta, Trust};
 

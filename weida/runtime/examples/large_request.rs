@@ -66,7 +66,7 @@ async fn main() -> Result<()> {
     let body = vec![7; 4 << 20];
     let (answer, echoed) = tokio::join!(ask(&requester, &body, 8 << 20), echo(&replier));
     echoed?;
-    #[expect(clippy::print_stdout, reason = "an example shows what it does")]
+    #[expect(clippy::print_stdout, reason = "the example prints its result")]
     {
         println!("received {} bytes", answer?.len());
     }

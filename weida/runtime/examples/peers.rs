@@ -1,5 +1,5 @@
 //! Sends a request and gets a reply without a broker. The client pins the server's key.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "the example prints its result")]
 
 use weida::{Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 
@@ -25,7 +25,7 @@ async fn main() -> weida::Result<()> {
     };
     let requester = runtime.requester(Trust::by_address());
     requester.connect(&address).await?;
-    let (reply, served) = tokio::join!(requester.request(b"is anybody there?"), serve);
+    let (reply, served) = tokio::join!(requester.request(b"hello"), serve);
     served?;
     let words = reply?.collect(1024).await?;
     println!("answered {}", String::from_utf8_lossy(&words));

@@ -329,7 +329,7 @@ mod tests {
         let last = Last(Arc::clone(&tasks), dropped);
         std::thread::spawn(move || tasks.spawn(async move { drop(last) }));
         let waited = was_dropped.recv_timeout(Duration::from_secs(20));
-        waited.expect("the owner of the tasks locked itself out");
+        waited.expect("reentrant spawn deadlocked");
     }
 
     /// What a thread keeps to its end may start a task then.

@@ -190,7 +190,7 @@ impl<T> fmt::Debug for Queue<T> {
 
 /// Where an item stands in line; ready when it does no more.
 #[derive(Debug)]
-#[must_use = "dropped, it takes its item out of the line"]
+#[must_use = "dropping the waiter removes its item"]
 pub(crate) struct Place<T> {
     queue: Arc<Queue<T>>,
     number: u64,

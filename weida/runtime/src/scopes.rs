@@ -185,7 +185,7 @@ mod tests {
         let a = scopes.enter(b"a", || 1).unwrap();
         scopes.pin(a);
         let b = scopes.enter(b"b", || 2).unwrap();
-        assert!(scopes.enter(b"c", || 3).is_some(), "b gave its place");
+        assert!(scopes.enter(b"c", || 3).is_some(), "b is evicted");
         assert_eq!(*scopes.get_mut(a), 1);
         scopes.pin(b);
         assert_eq!(scopes.enter(b"d", || 4), None);

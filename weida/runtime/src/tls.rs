@@ -349,7 +349,7 @@ pub(crate) fn proved_peer(
     let proof = TransportProof::HandshakeKey(fingerprint);
     #[expect(
         clippy::disallowed_methods,
-        reason = "the handshake just verified this proof"
+        reason = "the TLS handshake verified this key"
     )]
     let peer = PeerIdentity::__from_proof_verified_by_the_transport(proof);
     (Some(peer), PeerChain::within_bounds(&chain))

@@ -1,7 +1,7 @@
 //! The endpoints for threads that wait: what they do, how long they wait, and
 //! that they refuse to wait on a reactor's own thread. `[weida 15.3]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fmt::Debug;
 use std::io::{ErrorKind, Read, Write};
@@ -89,7 +89,7 @@ fn loopback() -> std::net::SocketAddr {
 fn timed_out<T: Debug>(result: Result<T>) {
     match result {
         Err(Error::Io(error)) if error.kind() == ErrorKind::TimedOut => {}
-        other => panic!("no time-out: {other:?}"),
+        other => panic!("expected a timeout: {other:?}"),
     }
 }
 
@@ -97,7 +97,7 @@ fn timed_out<T: Debug>(result: Result<T>) {
 fn refused<T>(what: &str, result: Result<T>) {
     match result.map(drop) {
         Err(Error::Runtime(text)) => assert!(text.contains("blocking call"), "{what}: {text}"),
-        other => panic!("{what} did not refuse: {other:?}"),
+        other => panic!("{what} did not fail: {other:?}"),
     }
 }
 
@@ -180,7 +180,7 @@ fn readings_are_published_to_a_thread_on_every_transport() {
 fn reach(publisher: &Publisher, topic: &str) {
     let begun = tokio::time::Instant::now();
     while publisher.publish(topic, "x").unwrap() == 0 {
-        assert!(begun.elapsed() < PATIENCE, "no subscriber came");
+        assert!(begun.elapsed() < PATIENCE, "no subscriber registered");
         thread::yield_now();
     }
 }
@@ -300,7 +300,7 @@ fn a_write_without_room_ends_at_its_limit() {
             Ok(bytes) => written += bytes,
             Err(error) => break error,
         }
-        assert!(written < 256 << 20, "no window at all");
+        assert!(written < 256 << 20, "flow control never blocked the writer");
     };
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     let mut arrived = puller.recv().unwrap();

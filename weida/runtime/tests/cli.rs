@@ -1,6 +1,6 @@
 //! The `weida` command from outside: exit codes, streams, what is printed where.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::Write;
 use std::process::{Output, Stdio};

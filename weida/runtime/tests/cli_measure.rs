@@ -1,6 +1,6 @@
 //! `weida ping` and `weida bench` from outside: what they count, print and end with.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -143,7 +143,11 @@ async fn ping_keeps_its_interval_and_prints_percentiles_for_people() {
     for word in ["min ", "avg ", "p50 ", "p90 ", "p99 ", "max "] {
         assert!(times.contains(word), "{times}");
     }
-    assert_eq!(stderr(&output), "", "no line for each without a terminal");
+    assert_eq!(
+        stderr(&output),
+        "",
+        "per-request lines are printed only on a terminal"
+    );
 }
 
 #[tokio::test]
@@ -263,7 +267,7 @@ async fn bench_has_a_live_line_on_a_terminal_and_nowhere_else() {
         rate.parse::<u64>().ok()
     });
     let rates: Vec<u64> = rates.collect();
-    assert!(rates.len() >= 2, "it changes: {text:?}");
+    assert!(rates.len() >= 2, "the line is updated: {text:?}");
     // It may be drawn before the first answer.
     let begun = rates.iter().position(|rate| *rate > 0);
     assert!(

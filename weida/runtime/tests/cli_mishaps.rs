@@ -1,6 +1,6 @@
 //! The `weida` command where the machine has run out of something: nobody reads stderr, the disk is full, descriptors are gone.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fs::File;
 use std::os::unix::net::UnixStream;

@@ -1,6 +1,6 @@
 //! `weida pair`, `weida survey`, `weida dish` and `weida serve --pair|--survey|--bus|--radio` from outside.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::Write;
 use std::path::Path;
@@ -73,7 +73,7 @@ impl Running {
     async fn tells(&mut self, text: &str) {
         loop {
             let line = soon(self.stderr.next_line()).await.unwrap();
-            if line.expect("it still runs").contains(text) {
+            if line.expect("the process is still running").contains(text) {
                 return;
             }
         }
@@ -218,7 +218,11 @@ async fn members_of_a_bus_hear_each_other() {
         members[n].tells("sent to 2").await;
         for (m, other) in members.iter_mut().enumerate() {
             if m != n {
-                assert_eq!(other.printed().await, line, "and never its own");
+                assert_eq!(
+                    other.printed().await,
+                    line,
+                    "a member does not receive its own messages"
+                );
             }
         }
     }
@@ -248,7 +252,7 @@ async fn a_dish_prints_the_newest_of_what_it_joined() {
     radio.tells("segment 0 to 1").await;
     assert_eq!(dish.printed().await, "first");
     dish.tells("a.b 0").await;
-    radio.say("c nobody").await;
+    radio.say("c unmatched").await;
     radio.tells("segment 0 to 0").await;
     radio.say("a.b second").await;
     assert_eq!(dish.printed().await, "second");

@@ -1,6 +1,6 @@
 //! What the `weida` command tells scripts, and people at a terminal: `--json`, the progress bar, the code of a missing reply.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -190,7 +190,11 @@ async fn sub_prints_messages_as_json_lines() {
             line("plant.8", 2, "payload_hex", "ff00"),
         ]
     );
-    assert_eq!(text(&output.stderr), "", "everything stands in the lines");
+    assert_eq!(
+        text(&output.stderr),
+        "",
+        "JSON output prints nothing to stderr"
+    );
 }
 
 /// A replier that took the request and lets it go is exit code 5, and the sentence says what is known.
@@ -204,7 +208,7 @@ async fn cli_1_exit_5_when_no_reply_comes() {
     let (output, ()) = tokio::join!(weida(&arguments), silent);
     assert_eq!(output.status.code(), Some(5), "{}", text(&output.stderr));
     assert!(output.stdout.is_empty());
-    assert!(!output.stderr.is_empty(), "a person reads why");
+    assert!(!output.stderr.is_empty(), "an error message is printed");
 }
 
 /// `send` at a pseudo-terminal: the code and everything that stood there.

@@ -1,6 +1,6 @@
 //! Dialling, pooling, caps and liveness. `[weida 3, 5, 6]`, `[weida S8]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -97,7 +97,11 @@ async fn id_5_a_wrong_pin_is_untrusted_with_what_answered() {
         matches!(error, Error::Untrusted(fp) if fp == server.fingerprint),
         "{error}"
     );
-    assert_eq!(peer.peer_count(), 0, "a failed first dial leaves nothing");
+    assert_eq!(
+        peer.peer_count(),
+        0,
+        "a failed first connect registers no peer"
+    );
 }
 
 /// 6.1 and S8-8: equal terms share a connection, different ones never do.
@@ -130,7 +134,7 @@ async fn s8_8_only_equal_terms_share_a_connection() {
         };
         ids.push(stream.connection());
     }
-    assert_eq!(ids[0], ids[1], "configured alike");
+    assert_eq!(ids[0], ids[1], "identical configurations");
     let distinct: std::collections::HashSet<_> = ids.iter().collect();
     assert_eq!(distinct.len(), 4, "{ids:?}");
 }
@@ -230,7 +234,11 @@ async fn cn_5_an_unused_connection_lingers_and_closes() {
     let first = connection_of(&peer).await;
     assert!(peer.disconnect(&url));
     soon(peer.connect(&url)).await.unwrap();
-    assert_eq!(connection_of(&peer).await, first, "inside the linger");
+    assert_eq!(
+        connection_of(&peer).await,
+        first,
+        "reused during the linger period"
+    );
     drop(peer);
     // Subscribed events end with their connection: a way to see it close.
     tokio::time::sleep(Duration::from_millis(2000)).await;
@@ -525,7 +533,7 @@ async fn inv_1_a_handshake_that_never_ends_is_ended() {
     let peer = runtime.peer(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
     tokio::select! {
-        ended = peer.connect(&url) => panic!("the dialler gave up first: {ended:?}"),
+        ended = peer.connect(&url) => panic!("the client gave up first: {ended:?}"),
         () = eventually(|| server.binding.stats().handshakes_failed == 1) => {}
     }
 }
@@ -585,7 +593,11 @@ async fn s8_5_a_later_endpoint_is_judged_anew() {
     let late = runtime.pusher(tls.clone());
     soon(late.connect(&url)).await.unwrap();
     assert_eq!(proved(&late).await, Some(keys[1]));
-    assert_eq!(proved(&early).await, Some(keys[0]), "its own stays");
+    assert_eq!(
+        proved(&early).await,
+        Some(keys[0]),
+        "the existing connection keeps its identity"
+    );
     trust.update(Trust::pin(keys[0]));
     let refused = soon(runtime.pusher(tls).connect(&url)).await.unwrap_err();
     assert!(
@@ -634,7 +646,7 @@ async fn cn_6_a_raw_acceptor_sees_everything_and_answers_on_the_same_connection(
     let credit = [0x57, 5, 10, 0xA3, 0, 0x62, b'/', b'q', 1, 0x61, b'a', 2, 5];
     send_uni(&raw.connection, &credit).await;
     let weida::Incoming::Credit(grant) = soon(acceptor.accept()).await.unwrap() else {
-        panic!("a repeat is not announced again");
+        panic!("a duplicate SUBSCRIBE produces no event");
     };
     assert_eq!(
         (grant.id, &*grant.filter, grant.limit),

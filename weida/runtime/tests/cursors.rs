@@ -1,7 +1,7 @@
 //! The back channel: reports a sender orders and a receiver sends.
 //! `[weida 7.5]`, `[wire 14]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -41,7 +41,10 @@ async fn pair(server: &Server, runtime: &Runtime) -> (Pusher, Puller) {
 async fn push(pusher: &Pusher, meta: TransferMeta, body: &[u8]) -> Cursors {
     let mut transfer = soon(pusher.open(meta)).await.unwrap();
     let cursors = transfer.cursors().unwrap();
-    assert!(transfer.cursors().is_none(), "there is one report");
+    assert!(
+        transfer.cursors().is_none(),
+        "the handle can be taken only once"
+    );
     transfer.write_all(body).await.unwrap();
     soon(transfer.finish().unwrap().delivered()).await.unwrap();
     cursors
@@ -60,7 +63,7 @@ async fn e_7_5_a_push_is_accepted_by_the_application() {
     let arrived = soon(puller.recv()).await.unwrap();
     assert_eq!(arrived.meta().report, [ACCEPTED]);
     assert_eq!(arrived.meta().report_mode, ReportMode::FinalOnly);
-    assert_eq!(arrived.meta().report_id, Some(1), "numbers begin at 1");
+    assert_eq!(arrived.meta().report_id, Some(1), "report IDs start at 1");
     let mut reporter = arrived.reporter().unwrap();
     assert_eq!(reporter.levels(), [ACCEPTED]);
     assert_eq!(reporter.mode(), ReportMode::FinalOnly);
@@ -73,7 +76,11 @@ async fn e_7_5_a_push_is_accepted_by_the_application() {
     assert_eq!(set.iter().collect::<Vec<_>>(), [(ACCEPTED, 7)]);
     assert_eq!(cursors.offset(ACCEPTED), Some(7));
     assert_eq!(soon(cursors.changed()).await, None);
-    assert_eq!(cursors.offset(ACCEPTED), Some(7), "the last word stays");
+    assert_eq!(
+        cursors.offset(ACCEPTED),
+        Some(7),
+        "the last offset remains available"
+    );
 }
 
 /// A header can order a level that no record can carry. Whoever reports everything that was ordered must not fall over it, and hears of
@@ -113,7 +120,11 @@ async fn e_7_5_progress_is_coalesced_and_its_end_is_not() {
         set.iter().map(|(_, offset)| offset).collect::<Vec<_>>()
     };
     reporter.report(RECEIPT, 10).await.unwrap();
-    assert_eq!(next(&mut cursors).await, [10], "the first word is not late");
+    assert_eq!(
+        next(&mut cursors).await,
+        [10],
+        "the first record is sent immediately"
+    );
     reporter.report(RECEIPT, 109).await.unwrap();
     assert!(stays_pending(cursors.changed()).await);
     reporter.report(RECEIPT, 110).await.unwrap();
@@ -253,7 +264,11 @@ async fn e_7_5_both_halves_of_an_exchange_are_reported() {
     drop(answer.finish().unwrap());
 
     let answer = soon(reply.recv()).await.unwrap();
-    assert_eq!(answer.meta().report_id, Some(1), "a direction of its own");
+    assert_eq!(
+        answer.meta().report_id,
+        Some(1),
+        "each direction has its own report IDs"
+    );
     let mut reporter = answer.reporter().unwrap();
     assert_eq!(soon(answer.collect(64)).await.unwrap(), b"answer");
     reporter.report(PROCESSED, 6).await.unwrap();
@@ -358,7 +373,7 @@ async fn wire_14_a_reporter_nobody_listens_to_gives_up() {
     told.report(ACCEPTED, 1).await.unwrap();
     assert!(
         begun.elapsed() < Duration::from_millis(300),
-        "report waited"
+        "`report` blocked"
     );
     soon(told.finish()).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(300));
@@ -378,7 +393,10 @@ async fn wire_14_a_reporter_nobody_listens_to_gives_up() {
     }
     let quiet = tokio::time::Instant::now();
     soon(told.finish()).await.unwrap();
-    assert!(quiet.elapsed() < Duration::from_millis(250), "it is quiet");
+    assert!(
+        quiet.elapsed() < Duration::from_millis(250),
+        "the reporter has already timed out"
+    );
     assert!(raw.connection.close_reason().is_none());
 }
 

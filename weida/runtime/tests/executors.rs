@@ -1,7 +1,7 @@
 //! Futures and streams of an owned runtime under an executor that knows nothing
 //! of Tokio, on every transport. `[weida RT-1, RT-2]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -163,7 +163,7 @@ async fn publish_and_subscribe(via: Via) {
     let exec = world.runtime.exec();
     let begun = exec.now();
     while publisher.publish("a.b", "x").unwrap() == 0 {
-        assert!(begun.elapsed() < PATIENCE, "no subscriber came");
+        assert!(begun.elapsed() < PATIENCE, "no subscriber registered");
         exec.sleep(Duration::from_millis(5)).await;
     }
     let copy = subscriber.recv().await.unwrap();

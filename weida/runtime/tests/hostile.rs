@@ -1,7 +1,7 @@
 //! Malformed input: every row of wire 17, from a raw peer, in both roles. Each
 //! test first shows that the valid neighbour passes.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -63,7 +63,10 @@ async fn closes(bytes: &[u8], code: u64) {
     let raw = world.raw().await;
     send_uni(&raw.connection, PUSH).await;
     soon(world.puller.recv()).await.unwrap();
-    assert!(alive(&raw.connection, "/e").await, "the valid neighbour");
+    assert!(
+        alive(&raw.connection, "/e").await,
+        "valid input is accepted"
+    );
     send_uni(&raw.connection, bytes).await;
     assert_eq!(
         close_code(&raw.connection).await,
@@ -155,7 +158,10 @@ async fn inv_1_large_heads_wait_unread() {
             send_uni(&raw.connection, &largest_head()).await;
         }
     });
-    assert!(stays_pending(&mut sending).await, "all of them were read");
+    assert!(
+        stays_pending(&mut sending).await,
+        "the sender was not blocked"
+    );
     let reading = async {
         for _ in 0..SENT {
             let arrived = soon(puller.recv()).await.unwrap();
@@ -263,7 +269,7 @@ async fn s17_12_one_subscription_too_many_closes_with_a_reason() {
     }
     assert!(
         alive(&raw.connection, "/e").await,
-        "a repeat is counted once"
+        "a duplicate subscription is counted once"
     );
     send_uni(&raw.connection, &subscribe(b'c', b'9')).await;
     let reason = soon(raw.connection.closed()).await;
@@ -412,7 +418,11 @@ async fn tx_10_a_push_before_an_immediate_close_is_delivered() {
         .unwrap();
     send_uni(&raw.connection, HELLO).await;
     let push = send_uni(&raw.connection, PUSH).await;
-    assert_eq!(stop_code(&push).await, None, "the server's QUIC has it");
+    assert_eq!(
+        stop_code(&push).await,
+        None,
+        "the server's transport received it"
+    );
     raw.connection.close(0u32.into(), b"bye");
     let arrived = soon(world.puller.recv()).await.unwrap();
     assert_eq!(soon(arrived.collect(8)).await.unwrap(), b"x");

@@ -1,5 +1,5 @@
 //! Payloads larger than memory should be. `[weida 7.4]`
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 

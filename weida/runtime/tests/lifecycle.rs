@@ -1,7 +1,7 @@
 //! Runtimes: where they run, what a close frees, what a drain counts.
 //! `[weida 4, 15]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -400,6 +400,6 @@ async fn a_dial_that_nobody_answers_does_not_hold_the_end() {
         // A tenth of a second is promised; the three that a QUIC stack would wait are not.
         tokio::time::timeout(Duration::from_millis(900), ended)
             .await
-            .expect("ends at once");
+            .expect("shutdown completes promptly");
     }
 }

@@ -1,6 +1,6 @@
 //! Push/Pull, and the flow control under it. `[weida 8, 10]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -42,10 +42,10 @@ async fn a_pushed_body_arrives_once_with_its_metadata() {
         Some(3)
     );
     assert_eq!(meta.extension(65), None);
-    assert_eq!(meta.peer, None, "S8-3: an anonymous client is nobody");
-    assert_eq!(meta.trace, None, "no trace is minted");
+    assert_eq!(meta.peer, None, "an anonymous client has no identity");
+    assert_eq!(meta.trace, None, "no trace context is generated");
     assert_eq!(soon(transfer.collect(64)).await.unwrap(), b"job-1");
-    assert!(stays_pending(puller.recv()).await, "PP-4: no duplicate");
+    assert!(stays_pending(puller.recv()).await, "no duplicate arrives");
 }
 
 #[tokio::test]
@@ -117,7 +117,10 @@ async fn fc_2_fc_3_the_stream_budget_is_the_message_credit() {
     let mut third = Box::pin(pusher.open(TransferMeta::default()));
     assert!(stays_pending(&mut third).await, "the budget is used up");
     let first = soon(puller.recv()).await.unwrap();
-    assert!(stays_pending(&mut third).await, "taken is not read");
+    assert!(
+        stays_pending(&mut third).await,
+        "receiving without reading returns no credit"
+    );
     soon(first.collect(16)).await.unwrap();
     soon(third).await.unwrap();
 }
@@ -180,7 +183,7 @@ async fn fc_1_unread_streams_share_the_connection_window() {
             }
         }
     }
-    let (n, sending) = stalled.expect("the window must end");
+    let (n, sending) = stalled.expect("the connection window blocks the sender");
     assert!((7..=9).contains(&n), "stalled at stream {n}");
     let read = async {
         for _ in 0..2 {
@@ -212,7 +215,10 @@ async fn lg_4_a_payload_of_exactly_the_window_waits_for_its_reader() {
         transfer.finish()?.delivered().await
     };
     let mut send = Box::pin(send);
-    assert!(stays_pending(&mut send).await, "nobody reads yet");
+    assert!(
+        stays_pending(&mut send).await,
+        "the payload has not been read yet"
+    );
     let arrived = soon(puller.recv()).await.unwrap();
     let (receipt, read) = tokio::join!(soon(send), soon(arrived.collect(64 << 10)));
     receipt.unwrap();
@@ -268,7 +274,11 @@ async fn pp_3_tx_6_a_large_push_to_nobody_always_fails() {
         };
         assert_eq!(outcome.unwrap_err().to_string(), expected.to_string());
         pusher.send(b"small").await.unwrap();
-        assert_eq!(pusher.peer_count(), 1, "a refusal closes nothing");
+        assert_eq!(
+            pusher.peer_count(),
+            1,
+            "a rejection keeps the connection open"
+        );
     }
 }
 

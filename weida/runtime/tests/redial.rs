@@ -1,6 +1,6 @@
 //! Slots, redials, events and the outbox. `[weida 6.2, 6.3]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -27,7 +27,7 @@ fn quick() -> RuntimeConfig {
 }
 
 async fn event(events: &mut PeerEvents) -> PeerEvent {
-    soon(events.recv()).await.expect("the endpoint lives")
+    soon(events.recv()).await.expect("the endpoint is alive")
 }
 
 /// The next event that is not another attempt.
@@ -153,7 +153,7 @@ async fn rd_1_a_peer_that_died_in_silence_is_redialled_as_soon_as_it_is_back() {
     place.start_again().await;
     let puller = place.server().listener.puller("/x").unwrap();
     relay.heal();
-    assert_eq!(pusher.peer_count(), 1, "the dialler knows nothing yet");
+    assert_eq!(pusher.peer_count(), 1, "the client has not noticed yet");
     let mut transfer = soon(pusher.open(TransferMeta::default())).await.unwrap();
     // Whether this one arrives is unknown to the dialler, and so it should be.
     let _: weida::Result<()> = transfer.write_all(&[0; 2000]).await;
@@ -186,7 +186,7 @@ async fn rd_2_a_slot_pins_the_key_it_proved_first() {
     place.start_as(two.clone()).await;
     assert!(matches!(event(&mut events).await, PeerEvent::Lost { .. }));
     let PeerEvent::GaveUp { why, .. } = settled(&mut events).await else {
-        panic!("a stranger was accepted");
+        panic!("the changed key was accepted");
     };
     let presented = Some(two.fingerprint().unwrap());
     assert_eq!(why, GiveUp::PeerChanged { presented });

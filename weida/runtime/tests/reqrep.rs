@@ -1,6 +1,6 @@
 //! Req/Rep: the stream is the correlation, and every exchange ends. `[weida 9]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -29,7 +29,7 @@ async fn a_request_is_answered_and_carries_both_identities() {
     let answering = tokio::task::JoinSet::from_iter([echo(replier)]);
     let reply = soon(requester.request(b"hello")).await.unwrap();
     let proved = reply.meta().peer.as_ref().and_then(|peer| peer.key());
-    assert_eq!(proved, Some(server.fingerprint), "ID-10");
+    assert_eq!(proved, Some(server.fingerprint), "the server's key");
     assert_eq!(reply.meta().endpoint, None);
     assert_eq!(soon(reply.collect(64)).await.unwrap(), b"hello");
     drop(answering);
@@ -107,7 +107,11 @@ async fn unknown_and_wrong_paths_are_typed_refusals() {
             let error = soon(requester.request(body)).await.unwrap_err();
             assert_eq!(error.to_string(), expected.to_string(), "{path}");
         }
-        assert_eq!(requester.peer_count(), 1, "a refusal closes nothing");
+        assert_eq!(
+            requester.peer_count(),
+            1,
+            "a rejection keeps the connection open"
+        );
     }
 }
 
@@ -191,7 +195,7 @@ async fn a_reply_inherits_the_trace_unless_it_has_its_own() {
     assert_eq!(reply.unwrap().meta().trace, Some(trace));
     let (reply, ()) = tokio::join!(soon(requester.request(b"")), async {
         let incoming = soon(replier.accept()).await.unwrap();
-        assert_eq!(incoming.meta().trace, None, "none is minted");
+        assert_eq!(incoming.meta().trace, None, "no trace context is generated");
         let meta = TransferMeta::default();
         incoming.reply(meta).await.unwrap().finish().unwrap();
     });
@@ -211,7 +215,10 @@ async fn fc_4_a_full_accept_queue_makes_requesters_wait() {
     soon(requester.connect(&server.url("/x"))).await.unwrap();
     let mut asking: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
     for request in &mut asking {
-        assert!(stays_pending(request).await, "nobody answers yet");
+        assert!(
+            stays_pending(request).await,
+            "no request has been accepted yet"
+        );
     }
     // Nothing was dropped or refused: each one is answered.
     let serve = async {

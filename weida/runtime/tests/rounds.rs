@@ -3,7 +3,7 @@
 //! What is counted is what the process has allocated and not freed. Resident
 //! memory would tell of the allocator, which keeps what it was given back
 //! (`docs/runtime/tuning.md`). `[weida 16: INV-3]`
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 

@@ -1,6 +1,6 @@
 //! What a transfer promises, and what its end means. `[weida 7]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 
@@ -95,12 +95,12 @@ async fn tx_4_tx_5_an_abandoned_payload_is_never_an_end() {
         .await
         .unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
-        assert!(matches!(Error::from(error), Error::Canceled), "TX-9");
-        let again = soon(arrived.read_chunk(1)).await.unwrap_err();
         assert!(
-            matches!(again, Error::Canceled),
-            "it never turns into an end"
+            matches!(Error::from(error), Error::Canceled),
+            "the error survives `io::Error`"
         );
+        let again = soon(arrived.read_chunk(1)).await.unwrap_err();
+        assert!(matches!(again, Error::Canceled), "later reads fail as well");
     }
 }
 
@@ -170,7 +170,7 @@ async fn tx_11_reading_is_capped_whatever_the_sender_claims() {
     let again = soon(arrived.read_chunk(1)).await.unwrap_err();
     assert!(
         matches!(again, Error::Canceled),
-        "refused is not ended: {again}"
+        "later reads fail as well: {again}"
     );
     let error = soon(async {
         loop {
@@ -221,7 +221,10 @@ async fn tx_8_an_expired_transfer_is_reset_and_counted() {
     relay.heal();
     let arrived = soon(puller.recv()).await.unwrap();
     let error = soon(arrived.collect(16 << 20)).await.unwrap_err();
-    assert!(matches!(error, Error::Canceled), "never an end: {error}");
+    assert!(
+        matches!(error, Error::Canceled),
+        "the reader gets an error: {error}"
+    );
 }
 
 /// RT-2: both I/O trait families.
@@ -384,7 +387,7 @@ async fn tx_outcomes_of_a_lost_connection() {
     let error = soon(writing.write_all(b"more")).await.unwrap_err();
     let lost = matches!(&error, Error::ConnectionLost(LossCause::PeerClosed(Some(reason)))
         if reason.text() == "gone");
-    assert!(lost, "D13: the phrase is kept: {error:?}");
+    assert!(lost, "the reason phrase is kept: {error:?}");
     assert!(error.is_definite_failure());
     let error = finished.finish().map(drop).unwrap_err();
     assert!(matches!(error, Error::ConnectionLost(_)), "{error}");
@@ -551,6 +554,6 @@ async fn tx_14_nothing_is_retried() {
     let again = server.greeted().await;
     assert!(
         stays_pending(again.accept_bi()).await,
-        "not retried after the redial"
+        "not retried after the reconnect"
     );
 }

@@ -132,7 +132,7 @@ mod tests {
                         };
                         prop_assert!(!ack.multiple || waiting.range(..=ack.tag).next().is_none());
                         for tag in told {
-                            prop_assert!(done.remove(&tag), "{tag} was not to be acknowledged");
+                            prop_assert!(done.remove(&tag), "{tag} was acknowledged before it completed");
                         }
                     }
                     prop_assert!(done.is_empty());

@@ -65,7 +65,7 @@ mod tests {
         assert!(grants.allow(&ann, "orders", Role::Sender));
         assert!(
             !grants.allow(&ann, "orders-eu", Role::Sender),
-            "the first decides alone"
+            "only the first matching rule applies"
         );
         assert!(!grants.allow(&ann, "events/x", Role::Receiver));
         assert!(grants.allow(&bob, "/orders-eu", Role::Sender));

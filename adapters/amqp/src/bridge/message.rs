@@ -560,7 +560,7 @@ mod tests {
         let long = answer(None, b"12345678901");
         assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
         let Outcome::Reply(reply) = answer(None, b"4.2") else {
-            panic!("an answer is a reply");
+            panic!("expected a reply");
         };
         assert_eq!(
             (&*reply.payload, reply.meta.iter().count()),

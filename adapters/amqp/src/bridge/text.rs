@@ -60,8 +60,7 @@ mod values {
     pub(crate) fn spell(value: &Value) -> (Cow<'_, str>, HeaderType) {
         let nested = || {
             let mut bytes = Vec::new();
-            ciborium::into_writer(value, &mut bytes)
-                .expect("a derived value is written into memory");
+            ciborium::into_writer(value, &mut bytes).expect("serializing into memory cannot fail");
             base64url(&bytes)
         };
         let (text, letter) = match value {

@@ -42,7 +42,7 @@ proptest! {
         let mut wire = BytesMut::new();
         Performative::Transfer(transfer.clone()).encode(0, &part, &mut wire);
         let Decoded::Frame(frame) = decode_frame(&mut wire, MOST).unwrap() else {
-            panic!("a whole frame");
+            panic!("expected a complete frame");
         };
         let (found, rest) = Performative::decode(&frame.body).unwrap();
         prop_assert_eq!(found, Performative::Transfer(transfer));

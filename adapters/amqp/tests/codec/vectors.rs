@@ -25,7 +25,7 @@ fn check(hex: &str, expected: &Performative) {
     assert_eq!((&found, rest.len()), (expected, 0));
     let mut frame = BytesMut::new();
     expected.encode(3, &[], &mut frame);
-    assert_eq!(frame.split_off(8).freeze(), body, "as it is written");
+    assert_eq!(frame.split_off(8).freeze(), body, "encoding");
     for end in 0..body.len() {
         assert!(
             Performative::decode(&body.slice(..end)).is_err(),

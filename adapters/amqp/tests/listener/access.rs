@@ -44,7 +44,7 @@ async fn amqp_b08_a_login_needs_its_password_and_both_mistakes_sound_alike() {
     for wrong in [&b"\0ann\0px"[..], b"\0bob\0pw", b"pw"] {
         let (mut client, code) = Client::login(world.addr, wrong).await;
         assert_eq!(code, Some(SaslCode::Auth));
-        assert!(client.is_thrown_out().await, "the answer is final");
+        assert!(client.is_thrown_out().await, "the connection stays open");
     }
     let refused = world
         .metrics

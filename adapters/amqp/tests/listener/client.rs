@@ -107,7 +107,7 @@ impl Client {
 
     async fn header(&mut self) {
         while self.input.len() < 8 {
-            assert!(self.read().await, "a header");
+            assert!(self.read().await, "expected a protocol header");
         }
         let _: BytesMut = self.input.split_to(8);
     }
@@ -129,7 +129,7 @@ impl Client {
 
     async fn read(&mut self) -> bool {
         let read = timeout(PATIENCE, self.stream.read_buf(&mut self.input)).await;
-        matches!(read.expect("an answer in time"), Ok(1..))
+        matches!(read.expect("timed out waiting for a frame"), Ok(1..))
     }
 
     async fn frame(&mut self) -> Option<(FrameKind, Bytes)> {
@@ -183,7 +183,7 @@ impl Client {
         self.say(Performative::Attach(Box::new(attach))).await;
         let answer = self.wait(|it| matches!(it, Performative::Attach(_))).await;
         let Some((Performative::Attach(answer), _)) = answer else {
-            panic!("no answer");
+            panic!("expected attach");
         };
         let refused = match answer.role {
             Role::Receiver => answer.target.is_none(),
@@ -319,7 +319,7 @@ impl Client {
         while more {
             let next = self.wait(|it| matches!(it, Performative::Transfer(_)));
             let Some((Performative::Transfer(next), payload)) = next.await else {
-                panic!("the end of a message is missing");
+                panic!("the message is incomplete");
             };
             assert_eq!(next.handle, first.handle);
             whole.extend_from_slice(&payload);
@@ -386,7 +386,7 @@ impl Client {
                     came.push((it.delivery_tag.unwrap(), it.resume, payload));
                 }
                 Some(_) => return came,
-                None => panic!("the connection is gone"),
+                None => panic!("the connection was closed"),
             }
         }
     }

@@ -29,7 +29,11 @@ async fn amqp_10_terms_are_announced() {
     };
     assert_eq!(&*open.container_id, "weida-gateway");
     assert_eq!((open.max_frame_size, open.channel_max), (64 << 10, 31));
-    assert_eq!(open.idle_timeout_millis, Some(15_000), "half of ours");
+    assert_eq!(
+        open.idle_timeout_millis,
+        Some(15_000),
+        "half of the idle timeout"
+    );
     let link = client.sender(63, "in").await.unwrap();
     assert_eq!(link.max_message_size, Some((1 << 20) + (64 << 10)));
     let flow = client.wait(|it| matches!(it, Performative::Flow(it) if it.handle.is_some()));

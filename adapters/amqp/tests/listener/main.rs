@@ -1,9 +1,6 @@
 //! The listener with clients made of frames and weida in memory.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod access;
 mod client;

@@ -20,7 +20,7 @@ async fn amqp_b16_an_answer_comes_on_the_dynamic_link_with_its_correlation() {
     };
     let attached = client.receiver_of(0, dynamic).await.unwrap();
     let address = attached.source.unwrap().address.unwrap();
-    assert!(address.len() > 32, "nobody guesses it");
+    assert!(address.len() > 32, "the address is unguessable");
     client.grant(0, 10).await;
     client.sender(1, "ask").await.unwrap();
     let reply = Reply {
@@ -78,7 +78,7 @@ async fn amqp_7_a_client_answers_a_weida_requester() {
         let asked = out.request(envelope("?"), until);
         let (id, question) = client.receive().await;
         let address = question.properties.reply_to.unwrap();
-        assert!(address.len() > 32, "nobody guesses it");
+        assert!(address.len() > 32, "the address is unguessable");
         // What it does with it the answer says.
         client.dispose(id, DeliveryState::Accepted).await;
         let mut answer = message("", "4.2");
@@ -94,11 +94,15 @@ async fn amqp_7_a_client_answers_a_weida_requester() {
             assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
         }
         let Outcome::Reply(reply) = timeout(PATIENCE, asked).await.unwrap() else {
-            panic!("no answer");
+            panic!("expected a reply");
         };
         assert_eq!((&*reply.payload, reply.meta.len()), (&b"4.2"[..], 0));
     }
-    assert_eq!(world.metrics.reply_orphan.get(), 2, "the first answer wins");
+    assert_eq!(
+        world.metrics.reply_orphan.get(),
+        2,
+        "only the first reply counts"
+    );
     // The route may repeat only a request that the receiver did not touch.
     let failed = DeliveryState::Modified {
         delivery_failed: true,

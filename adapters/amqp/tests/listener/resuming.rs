@@ -88,7 +88,7 @@ async fn amqp_b11_a_reader_goes_on_after_a_restart() {
     stranger.attach(durable("other", None)).await.unwrap();
     assert!(
         stranger.drain(0, 10).await.is_empty(),
-        "they are not for it"
+        "the messages belong to another link"
     );
     let mut client = Client::connect(world.addr).await;
     client.attach(durable("l", None)).await.unwrap();
@@ -105,7 +105,11 @@ async fn amqp_b11_a_reader_goes_on_after_a_restart() {
     client.attach(durable("l", None)).await.unwrap();
     let settled = out.push(envelope("4"));
     client.grant(0, 10).await;
-    assert_eq!(payload(&client.receive().await.1), b"4", "and no other");
+    assert_eq!(
+        payload(&client.receive().await.1),
+        b"4",
+        "settled messages are not redelivered"
+    );
     assert_eq!(timeout(PATIENCE, settled).await.unwrap(), Outcome::Stored);
     world.stop().await;
 }
@@ -202,7 +206,10 @@ async fn amqp_8_a_rejected_message_is_a_dead_letter() {
     );
     client.detach(0, false).await;
     client.attach(durable("l", None)).await.unwrap();
-    assert!(client.drain(0, 10).await.is_empty(), "it is nobody's now");
+    assert!(
+        client.drain(0, 10).await.is_empty(),
+        "the message is no longer stored"
+    );
     world.stop().await;
 }
 
@@ -245,7 +252,7 @@ async fn amqp_16_a_full_store_promises_nothing() {
         .wait(|it| matches!(it, Performative::Detach(_)))
         .await;
     let Some((Performative::Detach(detach), _)) = gone else {
-        panic!("no word");
+        panic!("expected detach");
     };
     assert!(detach.error.unwrap().is(Condition::ResourceLimitExceeded));
     assert_eq!(
@@ -270,7 +277,7 @@ async fn amqp_b09_a_link_is_taken_over_by_its_owner_alone() {
     newer.attach(durable("l", None)).await.unwrap();
     let gone = older.wait(|it| matches!(it, Performative::Detach(_))).await;
     let Some((Performative::Detach(detach), _)) = gone else {
-        panic!("no word");
+        panic!("expected detach");
     };
     assert!(detach.error.unwrap().is(Condition::Stolen));
     assert_eq!(payloads(newer.drain(0, 10).await), ["1"]);
@@ -343,7 +350,11 @@ async fn amqp_8_a_link_can_be_ended_before_it_is_answered() {
     client.attach_and_close(durable("other", None)).await;
     assert!(eventually(|| termini.links().is_empty(), PATIENCE).await);
     client.receiver(0, "out", 10).await.unwrap();
-    assert_eq!(payload(&client.receive().await.1), b"1", "for anybody");
+    assert_eq!(
+        payload(&client.receive().await.1),
+        b"1",
+        "any receiver gets it"
+    );
     drop(client);
     world.stop().await;
 }
@@ -391,7 +402,7 @@ async fn amqp_8_what_was_given_back_comes_again() {
             let state = match seen.len() < FULL {
                 true => DeliveryState::Released,
                 false => {
-                    assert!(taken.insert(number), "it had that one");
+                    assert!(taken.insert(number), "duplicate delivery");
                     DeliveryState::Accepted
                 }
             };

@@ -27,7 +27,9 @@ impl Broker {
     /// The next connection, before anybody said anything.
     pub(crate) async fn raw(&self) -> TcpStream {
         let accepted = timeout(PATIENCE, self.0.accept()).await;
-        let (stream, _) = accepted.expect("a connection in time").unwrap();
+        let (stream, _) = accepted
+            .expect("timed out waiting for a connection")
+            .unwrap();
         stream.set_nodelay(true).unwrap();
         stream
     }
@@ -70,7 +72,7 @@ pub(crate) struct Peer {
 impl Peer {
     /// The next thing that the client does.
     pub(crate) async fn event(&mut self) -> Event {
-        self.next().await.expect("it is there")
+        self.next().await.expect("the client is connected")
     }
 
     /// The same; `None` when it is gone.
@@ -82,7 +84,7 @@ impl Peer {
             }
             self.flush().await;
             let read = timeout(PATIENCE, self.stream.read_buf(&mut self.input)).await;
-            read.expect("an event in time")
+            read.expect("timed out waiting for an event")
                 .ok()
                 .filter(|count| *count > 0)?;
         }

@@ -76,7 +76,7 @@ async fn amqp_20_25_a_stolen_link_stays_stolen() {
     };
     assert!(eventually(broken, PATIENCE).await);
     let again = timeout(Duration::from_millis(200), broker.raw()).await;
-    assert!(again.is_err(), "it came back");
+    assert!(again.is_err(), "the client reconnected");
     // An operator's word reaches it, and one that runs as well.
     let mut peers = vec![peer];
     for _ in 0..2 {
@@ -102,7 +102,7 @@ async fn amqp_16_a_refused_login_needs_an_operator() {
     let broken = || world.metrics.status.snapshot().state == BrokerState::Broken;
     assert!(eventually(broken, PATIENCE).await);
     let again = timeout(Duration::from_millis(200), broker.raw()).await;
-    assert!(again.is_err(), "it came back at once");
+    assert!(again.is_err(), "the client reconnected without a delay");
     world.stop().await;
 }
 

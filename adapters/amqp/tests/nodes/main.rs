@@ -1,9 +1,6 @@
 //! The client of 1.0 brokers with brokers that do what a test says, and weida in memory.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod broker;
 mod failures;

@@ -217,7 +217,7 @@ async fn amqp_9_amqp_n23_answers_that_nobody_takes_hold_up_the_next_requests() {
         }
     };
     let fifth = timeout(Duration::from_millis(300), fifth).await;
-    assert!(fifth.is_err(), "more answers than there is room for");
+    assert!(fifth.is_err(), "pending replies are not bounded");
     assert!((1..=4).contains(&probe.seen()), "{}", probe.seen());
     // They listen after all.
     let mut answered = 0;
@@ -255,7 +255,7 @@ async fn amqp_10_so_many_questions_wait_for_answers_and_no_more() {
     let second = probe.request(envelope("price", "2"), until);
     let (link, delivery, _) = peer.delivered().await;
     let early = timeout(Duration::from_millis(200), peer.delivered()).await;
-    assert!(early.is_err(), "it stays with its route");
+    assert!(early.is_err(), "the second request stays in its route");
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let (link, delivery, _) = peer.delivered().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;

@@ -194,7 +194,7 @@ impl Peer {
 
     pub(crate) async fn settled(&mut self) -> Settled {
         let said = timeout(PATIENCE, self.until(&[ACK, NACK])).await.unwrap();
-        match said.expect("the connection lives") {
+        match said.expect("the connection is open") {
             (ACK, fields) => Settled::Ack(fields[7]),
             (_, fields) if fields[8] & 2 != 0 => Settled::Requeue(fields[7]),
             (_, fields) => Settled::Reject(fields[7]),

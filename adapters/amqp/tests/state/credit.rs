@@ -166,7 +166,7 @@ async fn amqp_17_outcomes_of_everything_at_once() {
     assert_eq!(
         disposed(&client.heard()).len(),
         3,
-        "it waits for us to forget them"
+        "the client settles second"
     );
     assert!(
         client

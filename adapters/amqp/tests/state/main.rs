@@ -1,9 +1,6 @@
 //! The rules of a connection, with a client made of frames and a clock in the hand.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod credit;

@@ -40,7 +40,7 @@ async fn br_10_a_closed_window_stops_messages_alone() {
     for id in 0..10 {
         delivered(client.transfer(0, id, false, b"x"));
     }
-    assert!(client.heard().is_empty(), "no room is promised");
+    assert!(client.heard().is_empty(), "the window was reopened");
     client.grant(1, 0, 7, false);
     assert_eq!(client.machine.credit(out), 7);
     client.machine.set_full(false);

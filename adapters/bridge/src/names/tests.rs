@@ -31,12 +31,12 @@ fn check(source: &Space, name: &str, target: &Space, spelled: &str) {
     assert_eq!(
         source.name_to(target, name).as_deref(),
         Ok(spelled),
-        "{name:?} there"
+        "mapping {name:?}"
     );
     assert_eq!(
         target.name_to(source, spelled).as_deref(),
         Ok(name),
-        "{spelled:?} back"
+        "mapping {spelled:?} back"
     );
     assert!(
         source.is_canonical(name) && target.is_canonical(spelled),

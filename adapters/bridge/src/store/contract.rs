@@ -83,7 +83,7 @@ async fn compares_and_sets(store: &dyn Store) {
     assert_eq!(
         differs(swap(Some("2"), None).await),
         None,
-        "absent is told as absent"
+        "a missing key is reported as None"
     );
     done(swap(None, Some("")).await, "an empty value is a value").await;
     assert_eq!(
@@ -176,7 +176,7 @@ async fn commits_cover_what_was_written(store: &dyn Store) {
     assert_eq!(
         get(store, "k").await.as_deref(),
         Some(&b"1"[..]),
-        "a dropped token takes nothing back"
+        "dropping a token does not undo the write"
     );
 }
 
@@ -231,7 +231,7 @@ async fn one_of_many_swaps_wins(store: &dyn Store) {
             won.push(who);
         }
     }
-    assert_eq!(won.len(), 1, "of many who expect the same, one wins");
+    assert_eq!(won.len(), 1, "exactly one concurrent swap succeeds");
     let owner = get(store, "owner").await;
     assert_eq!(owner.as_deref(), Some(&won[..]), "the winner's value stays");
 }
@@ -258,7 +258,7 @@ async fn sync(written: Result<super::CommitToken, StoreError>) {
 async fn done(swap: Result<Swap, StoreError>, why: &str) {
     match swap.expect("the store swaps") {
         Swap::Done(token) => token.await.expect("the store syncs"),
-        Swap::Differs(found) => panic!("{why}, but the swap says {found:?}"),
+        Swap::Differs(found) => panic!("{why}, but the swap found {found:?}"),
     }
 }
 

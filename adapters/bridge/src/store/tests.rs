@@ -83,7 +83,7 @@ async fn a_full_store_refuses_whole_batches_and_takes_removals() {
     assert_eq!(
         store.get("a".into()).await.unwrap().unwrap(),
         "1",
-        "nothing of a refused batch is there"
+        "a rejected batch writes nothing"
     );
     let refused = store
         .put("a".into(), "1234567890".into())
@@ -183,7 +183,7 @@ fn prefixes_end_where_the_next_prefix_begins() {
     assert_eq!(
         KeyRange::prefix("b").after(b"a").start,
         "b",
-        "going on never leaves the range"
+        "resuming a scan stays within the range"
     );
 }
 

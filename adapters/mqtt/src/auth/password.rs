@@ -374,7 +374,7 @@ mod tests {
         assert_eq!(
             passwords.cache.lock().unwrap().len(),
             1,
-            "only successes are remembered"
+            "only successful checks are cached"
         );
     }
 
@@ -385,7 +385,7 @@ mod tests {
         let dear = cheap.replace("m=8,t=1", "m=16,t=3");
         let file = format!("ann:{cheap}\nbob:{dear}\n");
         let (one, next) = (passwords(&file, 1), passwords(&file, 1));
-        let names: Vec<_> = (0..400).map(|n| format!("nobody {n}")).collect();
+        let names: Vec<_> = (0..400).map(|n| format!("unknown {n}")).collect();
         let like = |passwords: &Passwords| -> Vec<Arc<str>> {
             names
                 .iter()
@@ -395,11 +395,14 @@ mod tests {
         let found = like(&one);
         assert_eq!(found, like(&next), "after a restart");
         let dear = found.iter().filter(|hash| ***hash == *dear).count();
-        assert!((100..300).contains(&dear), "{dear} of 400 as one of two");
+        assert!(
+            (100..300).contains(&dear),
+            "{dear} of 400 got the expensive hash"
+        );
         assert_eq!(
             passwords("", 1).like.len(),
             1,
-            "an empty file is no shortcut"
+            "an empty file still has a decoy"
         );
     }
 

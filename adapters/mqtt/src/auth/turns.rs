@@ -199,7 +199,7 @@ mod tests {
         let mut other = stands(&turns, ip(2));
         drop(held);
         let Poll::Ready(Some(first)) = poll(&mut flood[0]) else {
-            panic!("the first of the flood was in front");
+            panic!("the first waiter should get the permit");
         };
         assert!(poll(&mut other).is_pending());
         drop(first);
@@ -212,7 +212,10 @@ mod tests {
         let turns = Turns::new(1, 8);
         let held = turns.take(ip(1)).await.unwrap();
         let mut flood: Vec<_> = (0..8).map(|_| stands(&turns, ip(1))).collect();
-        assert!(turns.take(ip(1)).await.is_none(), "its own line is full");
+        assert!(
+            turns.take(ip(1)).await.is_none(),
+            "an address cannot displace itself"
+        );
         let mut other = stands(&turns, ip(2));
         assert!(matches!(poll(&mut flood[7]), Poll::Ready(None)));
         assert!(poll(&mut flood[6]).is_pending());

@@ -92,7 +92,7 @@ mod tests {
             let hash = hash("s3cret", Params::new(memory, passes, lanes, None).unwrap());
             assert!(workspaces.matches(&hash, b"s3cret"), "{hash}");
             assert!(!workspaces.matches(&hash, b"s3creT"), "{hash}");
-            assert_eq!(workspaces.kept(), 1, "one at a time needs one");
+            assert_eq!(workspaces.kept(), 1, "sequential checks share one buffer");
         }
         assert!(!workspaces.matches("no hash", b""));
     }

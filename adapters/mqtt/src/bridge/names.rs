@@ -78,7 +78,7 @@ mod tests {
         }
         assert!(
             WEIDA.name_to(&MQTT, "").is_err(),
-            "the empty topic cannot cross"
+            "the empty topic is invalid"
         );
     }
 

@@ -245,11 +245,14 @@ mod tests {
         retained.begin(now);
         assert!(
             retained.on_answer(|_, _| true).is_empty(),
-            "the answer to a usual ping"
+            "an ordinary keep-alive response"
         );
         retained.ask();
         retained.is_known(&publish("a", "1", true), now);
-        assert!(retained.on_answer(|_, _| true).is_empty(), "it goes on");
+        assert!(
+            retained.on_answer(|_, _| true).is_empty(),
+            "the set continues"
+        );
         retained.is_known(&publish("b", "1", true), now);
         assert!(finish(&mut retained).is_empty());
     }

@@ -37,13 +37,13 @@ pub fn mqtt_roundtrip(data: &[u8]) {
         let encoder = Encoder::new(version);
         let written = encoder
             .encode(&packet, &mut wire)
-            .expect("what was read can be written");
-        assert_eq!(written, wire.len(), "the length is known before");
+            .expect("a decoded packet can be encoded");
+        assert_eq!(written, wire.len(), "encode returns the written length");
         let mut again = self::decoder(role, version);
         assert_eq!(
             again.decode(&mut wire),
             Ok(Decoded::Packet(packet)),
-            "reads the same again"
+            "round trip preserves the packet"
         );
         assert!(wire.is_empty(), "nothing is left over");
     }
@@ -56,7 +56,10 @@ fn decode_all(data: &[u8], version: Version) {
         while let Ok(Decoded::Packet(packet)) = decoder.decode(&mut buffer) {
             walk(&packet);
         }
-        assert!(buffer.len() <= data.len(), "a decoder only takes away");
+        assert!(
+            buffer.len() <= data.len(),
+            "decoding never grows the buffer"
+        );
     }
     let mut first = Decoder::server(LIMITS);
     let mut buffer = BytesMut::from(data);

@@ -12,10 +12,7 @@ use super::{PacketType, Role, TopicName, Utf8Bytes, Version, Violation};
 /// The property identifiers. [MQTT5 2.2.2.2]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
-#[expect(
-    missing_docs,
-    reason = "the names are the standard's own; the table there says the rest"
-)]
+#[expect(missing_docs, reason = "the variants are named as in the standard")]
 pub enum PropertyId {
     PayloadFormatIndicator = 1,
     MessageExpiryInterval = 2,

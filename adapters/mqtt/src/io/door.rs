@@ -173,11 +173,11 @@ mod tests {
     async fn mqtt_3_1_what_is_accepted_is_prepared() {
         let door = Door::open(&Bind::Ip(SocketAddr::from(([127, 0, 0, 1], 0)))).unwrap();
         let Bind::Ip(at) = door.at().unwrap() else {
-            panic!("a port was asked for");
+            panic!("expected an IP address");
         };
         let _client = tokio::net::TcpStream::connect(at).await.unwrap();
         let (Stream::Plain(accepted), _) = door.accept().await.unwrap() else {
-            panic!("nothing is wrapped around it yet");
+            panic!("expected a plain TCP stream");
         };
         assert!(accepted.nodelay().unwrap());
         let accepted = SockRef::from(&accepted);

@@ -376,7 +376,7 @@ mod tests {
         let other = IpAddr::from([192, 0, 2, 8]);
         assert!(
             gate.enter(other, now).is_ok(),
-            "another address is not touched"
+            "other addresses are not affected"
         );
     }
 
@@ -456,7 +456,7 @@ mod tests {
         let later = now + Duration::from_secs(5);
         assert!(
             gate.enter(IpAddr::from([9, 9, 9, 9]), later).is_ok(),
-            "idle ones make room"
+            "idle addresses are evicted"
         );
     }
 }

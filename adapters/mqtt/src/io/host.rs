@@ -207,7 +207,7 @@ fn seconds(expiry: Option<SessionExpiry>) -> u32 {
 
 impl<I> std::fmt::Debug for Host<I> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Host")
+        f.debug_struct("ServerContext")
             .field("name", &self.name)
             .finish_non_exhaustive()
     }

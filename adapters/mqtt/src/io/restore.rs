@@ -80,7 +80,7 @@ pub(crate) fn restore<I: Intakes>(
             subscriptions,
             messages,
             retained,
-            "removed stored subscriptions and messages that grants no longer allow"
+            "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
     // Shared subscriptions without a member.

@@ -43,8 +43,8 @@ impl<I> Site<I> {
 
 impl<I> fmt::Debug for Site<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Site")
-            .field("now", &self.now())
+        f.debug_struct("ListenerState")
+            .field("current", &self.now())
             .finish_non_exhaustive()
     }
 }

@@ -294,10 +294,7 @@ mod tests {
             !from("https://gw.example", &[]),
             "another port is another site"
         );
-        assert!(
-            !from("http://gw.example:8083", &[]),
-            "any name can point here"
-        );
+        assert!(!from("http://gw.example:8083", &[]), "DNS rebinding");
         for host in ["localhost:8083", "127.0.0.1:8083", "[::1]:8083", "10.0.0.7"] {
             assert!(is_no_name(host), "{host}");
         }

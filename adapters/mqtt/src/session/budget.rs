@@ -303,7 +303,7 @@ mod tests {
         let first = fill(&mut slow[0]);
         assert!((350 * KIB..360 * KIB).contains(&first), "{first}");
         let last = slow.iter_mut().map(fill).last().unwrap();
-        assert_eq!(last, FREE_BYTES, "what everybody may have");
+        assert_eq!(last, FREE_BYTES, "the free allowance");
         let charged = budget.held.load(Ordering::Relaxed);
         assert!(charged <= 3072 * KIB, "{charged}");
         drop(slow);

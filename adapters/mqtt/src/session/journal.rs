@@ -165,7 +165,7 @@ pub(crate) enum Condition {
 
 /// Held while changes are told that belong together.
 #[derive(Debug)]
-#[must_use = "it holds as long as it lives"]
+#[must_use = "the batch ends when the guard is dropped"]
 pub(crate) struct Whole<'a> {
     _held: Option<RwLockReadGuard<'a, ()>>,
 }

@@ -302,11 +302,11 @@ mod tests {
         assert_eq!(
             received.begin(id(1), false, 64),
             Ok(None),
-            "a refusal stores none"
+            "a rejection frees the identifier"
         );
         received.give_up(id(1));
         assert_eq!(received.begin(id(1), false, 64), Ok(Some(Exchange::Unsure)));
-        assert_eq!(received.decided(id(1)), None, "asked again");
+        assert_eq!(received.decided(id(1)), None, "pending again");
     }
 
     /// An answer that never comes opens nothing that was closed meanwhile.
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(
             most,
             Some(1090),
-            "1024 unasked, 64 in the budget, and one to notice"
+            "1024 in the free allowance, 64 in the budget, and one above it"
         );
         received.end();
         assert!(!budget.is_over());

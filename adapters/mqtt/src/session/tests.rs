@@ -294,7 +294,7 @@ async fn mqtt_7_a_refused_return_takes_no_will_back() {
         world.until(59).await;
         assert_eq!((world.published(), world.sessions.len()), (vec![comes], 1));
         world.until(61).await;
-        assert_eq!(world.sessions.len(), 0, "it ends when it would have ended");
+        assert_eq!(world.sessions.len(), 0, "the original expiry applies");
     }
     // A session that began with the refused connection ends with it.
     let world = World::new();
@@ -369,11 +369,7 @@ impl Journal for Onlooker {
             let _: Result<(), _> = tells.send(sessions.contains(&key)); // it was too late
         });
         let seen = told.recv_timeout(Duration::from_millis(50));
-        assert_ne!(
-            seen,
-            Ok(false),
-            "the key is free, and the old rows are there"
-        );
+        assert_ne!(seen, Ok(false), "the key is free while the old rows exist");
         self.ends.fetch_add(1, Ordering::Relaxed);
         Token::KEPT
     }

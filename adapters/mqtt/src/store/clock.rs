@@ -76,7 +76,7 @@ mod tests {
         let later = start + Duration::from_secs(5);
         assert_eq!(clock.millis(later), NOON + 5000);
         assert_eq!(clock.instant(NOON + 5000), later);
-        assert_eq!(clock.instant(7), start, "long ago is now");
+        assert_eq!(clock.instant(7), start, "the past is clamped to the start");
         // The next run: somebody set the clock back by an hour.
         let last = seen(NOON + 5000, NOON + 5000);
         let clock = Clock::new(start, wall(NOON - HOUR), Some(&last));

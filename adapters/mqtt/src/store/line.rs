@@ -91,7 +91,7 @@ impl Line {
 
 /// Whoever waited for what is kept now; wake them without the lock.
 #[derive(Debug, Default)]
-#[must_use = "somebody may wait"]
+#[must_use = "the wakers must be invoked"]
 pub(super) struct Woken(Vec<Waker>);
 
 impl Woken {
@@ -124,7 +124,7 @@ mod tests {
         let (a, b, c) = (line.next(), line.next(), line.next());
         assert!(!is_kept(&mut line, a));
         keep(&mut line, b);
-        assert!(!is_kept(&mut line, b), "the one before is not");
+        assert!(!is_kept(&mut line, b), "an earlier position is outstanding");
         keep(&mut line, a);
         assert!(is_kept(&mut line, b) && !is_kept(&mut line, c));
         keep(&mut line, a);
@@ -161,6 +161,6 @@ mod tests {
         assert!(line.poll(b, 7, &mut at, &cx).is_ready());
         assert!(line.poll(c, 7, &mut at, &cx).is_pending());
         line.forget(at, 7);
-        assert_eq!(line.size(), 1, "what is open");
+        assert_eq!(line.size(), 1, "only the outstanding position remains");
     }
 }

@@ -307,7 +307,7 @@ pub struct SeenRow {
 
 #[expect(
     clippy::trivially_copy_pass_by_ref,
-    reason = "the signature is serde's"
+    reason = "serde requires this signature"
 )]
 const fn is_false(value: &bool) -> bool {
     !*value

@@ -17,8 +17,8 @@ const PE: ReasonCode = ReasonCode::ProtocolError;
 #[track_caller]
 fn check(result: [Result<Packet, Violation>; 2], rule: &str, code: ReasonCode) -> Violation {
     let [good, bad] = result;
-    assert!(good.is_ok(), "the neighbour is refused: {good:?}");
-    let violation = bad.expect_err("the bad input is accepted");
+    assert!(good.is_ok(), "the valid packet was rejected: {good:?}");
+    let violation = bad.expect_err("the invalid packet was accepted");
     assert_eq!(violation.rule(), rule, "{violation:?}");
     assert_eq!(violation.reason_code(), code, "{violation:?}");
     assert_eq!(violation.reach(), Reach::Connection, "{violation:?}");
@@ -352,7 +352,7 @@ fn mqtt_3_5_07_connect_comes_first_and_once() {
         }
     );
     assert_eq!(violation.rule(), "mqtt_3_5_07");
-    assert_eq!(decoder.answer_version(), None, "closed without an answer");
+    assert_eq!(decoder.answer_version(), None, "closed without a CONNACK");
     for first in [0x20, 0x40, 0x62, 0x82, 0xa2, 0xc0, 0xd0, 0xe0, 0xf0] {
         connect_refused(PLAIN5, (first, ""), "mqtt_3_5_07", PE);
     }

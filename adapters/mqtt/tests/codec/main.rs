@@ -1,9 +1,6 @@
 //! Floor 1, from outside: golden vectors, the bad-input table, laws, and what other codecs say.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod differential;

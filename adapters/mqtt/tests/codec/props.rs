@@ -17,7 +17,7 @@ fn encode(version: Version, packet: &Packet) -> BytesMut {
     assert_eq!(
         written,
         encoder.encoded_len(packet),
-        "the length is known before"
+        "encoded_len matches the written length"
     );
     bytes
 }

@@ -376,6 +376,6 @@ fn expected(vector: &str) -> Packet {
         }),
         "auth_5" => expected_auth(),
         "auth_5_success" => Packet::Auth(Auth::default()),
-        other => panic!("no meaning written down for {other}"),
+        other => panic!("no expected packet for {other}"),
     }
 }

@@ -41,7 +41,7 @@ async fn mqtt_8_2_nobody_waits_longer_than_ten_seconds() {
     let world = World::on(blocking(), &Disk::new()).await;
     sleeper(&world).await;
     let mut client = world.client("p").await;
-    client.publish_acked("x", b"has room").await;
+    client.publish_acked("x", b"fits").await;
     let waits = client.publish("x", b"waits", QoS::AtLeastOnce).await;
     client.ping().await;
     let lost = || world.metrics.queue_dropped(QueueFull::Block).get();
@@ -57,7 +57,7 @@ async fn mqtt_8_2_nobody_waits_longer_than_ten_seconds() {
     assert_eq!(lost(), 1);
     let mut reader = Client::connect(world.addr, stays("sleeper")).await;
     let got = reader.message().await;
-    assert_eq!(&got.payload[..], b"has room");
+    assert_eq!(&got.payload[..], b"fits");
     reader.acknowledge(&got).await;
     client.publish_acked("x", b"end").await;
     assert_eq!(&reader.message().await.payload[..], b"end");

@@ -24,7 +24,7 @@ async fn mqtt_3_1_silent_connections_keep_nobody_out() {
     let mut client = world.client("c").await;
     client.ping().await;
     let displaced = || world.metrics.refused(Op::Connect, Cause::RateLimited).get();
-    eventually("they are counted", || displaced() >= 2).await;
+    eventually("the displaced connections are counted", || displaced() >= 2).await;
     assert_eq!(silent[0].next().await, None, "closed");
 }
 
@@ -51,7 +51,11 @@ async fn unsupported_versions_are_answered_in_their_own_form() {
     other
         .send_hex("10 0d 0004 48545450 05 02 003c 00 0000")
         .await;
-    assert_eq!(other.closed().await, None, "not MQTT at all: no answer");
+    assert_eq!(
+        other.closed().await,
+        None,
+        "an unknown protocol gets no CONNACK"
+    );
 }
 
 /// Empty ClientID: assigned, unguessable; 3.1.1 without clean session is refused. [mqtt 3.4]
@@ -101,7 +105,7 @@ async fn server_keep_alive_is_told() {
     for (asked, told) in [(0, Some(1200)), (2000, Some(1200)), (60, None)] {
         let client = Client::connect(world.addr, Options::v5("c").keep_alive(asked)).await;
         let properties = client.connack.unwrap().properties;
-        assert_eq!(properties.server_keep_alive_secs, told, "asked {asked}");
+        assert_eq!(properties.server_keep_alive_secs, told, "requested {asked}");
     }
 }
 
@@ -168,7 +172,7 @@ async fn sessions_are_bounded() {
         "return code 3"
     );
     a.disconnect(ReasonCode::Success).await;
-    eventually("a place is free", || world.metrics.sessions.get() == 1).await;
+    eventually("a session has ended", || world.metrics.sessions.get() == 1).await;
     let _c = world.client("c").await;
 }
 
@@ -250,7 +254,7 @@ async fn the_proxy_header_names_the_client() {
     assert_eq!(
         bare.closed().await,
         None,
-        "a listed address must speak PROXY"
+        "a trusted proxy must send the header"
     );
 }
 
@@ -293,7 +297,7 @@ async fn mqtt_3_4_a_full_login_queue_is_0x89() {
         .collect();
     let count = |code| answers.iter().filter(|it| **it == code).count();
     let (busy, inside) = (count(ReasonCode::ServerBusy), count(ReasonCode::Success));
-    assert!(busy > 0 && inside > 0, "{busy} busy, {inside} inside");
+    assert!(busy > 0 && inside > 0, "{busy} busy, {inside} accepted");
     assert_eq!(busy + inside, 100, "{answers:?}");
     let again = Options::v5("again").login("ann", "ann");
     Client::connect(world.addr, again).await;

@@ -94,7 +94,10 @@ impl Route {
         let mut client = self.subscriber(persistent("sleeper"), filter, qos).await;
         client.disconnect(ReasonCode::Success).await;
         let metrics = &self.world.metrics;
-        eventually("it is offline", || metrics.sessions_away.get() == 1).await;
+        eventually("the session is offline", || {
+            metrics.sessions_away.get() == 1
+        })
+        .await;
     }
 
     async fn wake_sleeper(&self) -> Client {
@@ -462,7 +465,7 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
     other.unsubscribe(&["$share/g/jobs"]).await;
     drop(mute);
     let in_flight = || route.fabric.counters("out").in_flight;
-    eventually("the route has them back", || in_flight() == 0).await;
+    eventually("the messages return to the route", || in_flight() == 0).await;
     consume(&mut route.clean("next", "$share/g/jobs").await, 0..10).await;
 }
 
@@ -507,7 +510,7 @@ async fn messages_that_the_subscriber_rejects_are_dead_lettered_and_hold_up_no_o
         }
         let counters = || route.fabric.counters("out");
         let ended = || (counters().delivered, counters().dead_lettered.total());
-        eventually("all have ended", || ended() == (180, 20)).await;
+        eventually("all messages are settled", || ended() == (180, 20)).await;
     }
 }
 

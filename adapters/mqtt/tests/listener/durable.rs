@@ -52,7 +52,11 @@ async fn mqtt_18_15_mqtt_18_22_a_restarted_gateway_routes_to_absent_sessions() {
     assert_eq!(world.metrics.sessions_away.get(), 1);
     let mut client = world.client("p").await;
     let reason = client.publish_acked("x/2", b"after").await;
-    assert_eq!(reason, ReasonCode::Success, "somebody matched");
+    assert_eq!(
+        reason,
+        ReasonCode::Success,
+        "the restored subscription matches"
+    );
     let mut reader = Client::connect(world.addr, stays("r")).await;
     assert!(present(&reader));
     for payload in ["before", "after"] {
@@ -60,7 +64,7 @@ async fn mqtt_18_15_mqtt_18_22_a_restarted_gateway_routes_to_absent_sessions() {
         assert_eq!(&got.payload[..], payload.as_bytes());
         reader.acknowledge(&got).await;
     }
-    eventually("the disk holds no copy", || {
+    eventually("the queue is empty", || {
         world.metrics.queue_messages.get() == 0
     })
     .await;
@@ -125,12 +129,15 @@ async fn mqtt_18_3_sessions_expire_while_the_gateway_is_down() {
     for (key, record) in disk.0.scan(Table::Session.all(), 9).await.unwrap() {
         let mut row: SessionRow<'_> = open(&key, &record).unwrap();
         row.left_at = row.left_at.map(|at| at - 600_000);
-        assert!(row.left_at.is_some(), "a stop writes down who was there");
+        assert!(
+            row.left_at.is_some(),
+            "shutdown records the disconnect time"
+        );
         let batch = Batch::new().put(key.clone(), seal(&key, &row));
         disk.0.batch(batch).await.unwrap().await.unwrap();
     }
     let world = World::on(kept(), &disk).await;
-    eventually("one session is over", || {
+    eventually("one session has expired", || {
         world.metrics.sessions_away.get() == 1
     })
     .await;
@@ -147,7 +154,10 @@ async fn mqtt_18_25_mqtt_18_28_a_shared_backlog_survives() {
         let mut member = Client::connect(world.addr, stays(id)).await;
         member.subscribe("$share/g/jobs/#", QOS1).await;
     }
-    eventually("both are away", || world.metrics.sessions_away.get() == 2).await;
+    eventually("both members are offline", || {
+        world.metrics.sessions_away.get() == 2
+    })
+    .await;
     let mut client = world.client("p").await;
     for n in 0..50 {
         let job = format!("jobs/{n}");
@@ -282,7 +292,10 @@ async fn mqtt_7_a_stop_may_publish_wills() {
     let _there = Client::connect(world.addr, stays("there").will("will", "1", None)).await;
     let gone = Client::connect(world.addr, stays("gone").will("will", "2", Some(60))).await;
     drop(gone);
-    eventually("one is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("one session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     world.stop().await;
     let world = World::on(config, &disk).await;
     let mut reader = Client::connect(world.addr, stays("reader")).await;
@@ -302,7 +315,10 @@ async fn mqtt_4_2_what_ended_leaves_nothing() {
     let mut old = Client::connect(world.addr, stays("kept").will("w", "", Some(60))).await;
     old.subscribe("x", QoS::ExactlyOnce).await;
     drop(old);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let mut client = Client::connect(world.addr, stays("p")).await;
     client.publish("x", b"1", QoS::ExactlyOnce).await;
     client.pubrec().await;
@@ -326,7 +342,10 @@ async fn mqtt_12_1_a_small_cache_changes_no_order() {
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let mut client = world.client("p").await;
     for number in 0..MESSAGES {
         client.publish_acked("x", &number.to_be_bytes()).await;

@@ -34,7 +34,11 @@ async fn mqtt_4_5_a_repeated_publish_is_delivered_once() {
             true => ReasonCode::PacketIdentifierNotFound,
             false => ReasonCode::Success,
         };
-        assert_eq!(client.release(id(7)).await, unknown, "never a close");
+        assert_eq!(
+            client.release(id(7)).await,
+            unknown,
+            "an unknown PUBREL does not close the connection"
+        );
         publish.payload = b"two"[..].into();
         client.publish_with(publish).await;
         client.pubrec().await;
@@ -69,7 +73,11 @@ async fn mqtt_4_5_a_copy_is_released_and_completed() {
         );
     }
     reader.send(&Packet::Pingreq).await;
-    assert_eq!(reader.next().await, Some(Packet::Pingresp), "no credit yet");
+    assert_eq!(
+        reader.next().await,
+        Some(Packet::Pingresp),
+        "the window is still full"
+    );
     reader
         .send(&Packet::PubComp(Ack::new(first_id, ReasonCode::Success)))
         .await;
@@ -239,7 +247,7 @@ async fn mqtt_4_2_a_repeat_is_known_beyond_its_session() {
             world.kill().await;
             world = World::on(config, &disk).await;
         } else {
-            eventually("it ended", || world.metrics.sessions.get() == 0).await;
+            eventually("the session ends", || world.metrics.sessions.get() == 0).await;
         }
         let mut reader = world.client("r").await;
         reader.subscribe("x", QoS::AtMostOnce).await;

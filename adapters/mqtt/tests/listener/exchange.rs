@@ -53,7 +53,7 @@ async fn both_versions_exchange_messages_on_one_port() {
     assert_eq!(
         v4.message().await.qos,
         QoS::AtMostOnce,
-        "the granted QoS is the smaller one"
+        "the lower QoS applies"
     );
 }
 
@@ -261,7 +261,7 @@ async fn mqtt_18_38_the_clients_receive_maximum_is_obeyed() {
         slow.acknowledge(&publish).await;
     }
     assert_eq!(seen, (0..10).collect::<Vec<u8>>(), "order is kept");
-    eventually("nothing is held", || {
+    eventually("the queue is empty", || {
         world.metrics.queue_messages.get() == 0
     })
     .await;
@@ -282,7 +282,7 @@ async fn mqtt_3_3_a_copy_too_large_for_the_client_is_skipped() {
     assert_eq!(
         world.metrics.queue_messages.get(),
         1,
-        "only the one in flight is held"
+        "only the message in flight remains"
     );
 }
 

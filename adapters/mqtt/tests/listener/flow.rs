@@ -47,7 +47,10 @@ async fn mqtt_4_5_a_v4_client_has_as_many_exchanges_as_identifiers() {
             .metrics
             .published_in(QoS::ExactlyOnce, PublishResult::Ok)
     };
-    eventually("each counts once", || taken().get() == u64::from(MESSAGES)).await;
+    eventually("each message is counted once", || {
+        taken().get() == u64::from(MESSAGES)
+    })
+    .await;
     for _ in 0..MESSAGES {
         reader.message().await;
     }

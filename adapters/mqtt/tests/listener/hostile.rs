@@ -59,7 +59,7 @@ async fn mqtt_18_44_a_huge_connect_is_refused_unread() {
         stranger.closed().await;
     }
     let grown = resident_kib().saturating_sub(before);
-    assert!(grown < 200 * 64, "{grown} KiB for 200 strangers");
+    assert!(grown < 200 * 64, "{grown} KiB for 200 connections");
     let _valid = world.client("ok").await;
 }
 
@@ -77,7 +77,7 @@ async fn pings_that_nobody_reads_stop_their_sender() {
         }
     };
     let _cut: Result<(), _> = tokio::time::timeout(Duration::from_secs(20), sent).await;
-    eventually("it is closed for not reading", || {
+    eventually("the connection is closed for a write stall", || {
         world.metrics.closed(Closed::WriteStall).get() == 1
     })
     .await;

@@ -201,7 +201,7 @@ async fn a_granted_rate_slows_and_loses_nothing() {
     let took = started.elapsed();
     assert!(took >= Duration::from_millis(500), "{took:?}");
     let seen = weida_mqtt::metrics::PublishResult::NoSubscriber;
-    eventually("all were taken", || {
+    eventually("all messages are processed", || {
         world.metrics.published_in(QoS::AtMostOnce, seen).get() == 80
     })
     .await;

@@ -86,7 +86,7 @@ async fn a_slow_reader_costs_only_itself() {
     assert_eq!(
         world.metrics.closed(Closed::WriteStall).get(),
         0,
-        "not stalled for 30 s yet"
+        "the 30 s write stall timeout has not passed"
     );
 }
 
@@ -110,7 +110,7 @@ async fn mqtt_18_21_a_client_that_never_acknowledges_is_bounded() {
     assert_eq!(world.metrics.queue_dropped(policy).get(), 200);
     lazy.send(&weida_mqtt::codec::Packet::Pingreq).await;
     drop(lazy);
-    eventually("the queue is given back", || {
+    eventually("the queue is released", || {
         world.metrics.queue_messages.get() == 0
     })
     .await;
@@ -206,7 +206,7 @@ async fn a_flood_of_connects_costs_nobody_else() {
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     });
-    eventually("strangers are turned away", || {
+    eventually("connections are rejected", || {
         world.metrics.refused_total() > 20
     })
     .await;

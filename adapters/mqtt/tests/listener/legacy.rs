@@ -130,7 +130,7 @@ async fn a_repeated_v4_identifier_is_heard_again() {
             ReasonCode::PacketIdentifierInUse
         )
     );
-    eventually("three were heard", || probe.seen() == 3).await;
+    eventually("three messages are forwarded", || probe.seen() == 3).await;
     probe.release_all();
     assert_eq!(v5.puback().await.1, ReasonCode::Success);
     v4.puback().await;

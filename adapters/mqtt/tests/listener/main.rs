@@ -1,9 +1,6 @@
 //! The listener over loopback sockets and a fabric in memory: one behaviour per file.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests; a failed one should panic"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod common;
 

@@ -156,7 +156,7 @@ async fn mqtt_3_5_17_18_aliases_and_identifiers_of_a_client() {
     let invalid = Some(ReasonCode::TopicAliasInvalid);
     reject(&[
         ("alias 0", "30 07 0001 78 03 23 0000", invalid),
-        ("alias above ours", "30 07 0001 78 03 23 0011", invalid),
+        ("alias above ours", "alias above the maximum", invalid),
         ("alias never set", "30 06 0000 03 23 0001", PROTOCOL),
         ("subscription identifier", "30 06 0001 78 02 0b01", PROTOCOL),
     ])
@@ -183,7 +183,7 @@ async fn mqtt_3_5_20_22_subscribe_without_sense() {
 async fn mqtt_3_5_23_24_packets_of_the_other_side() {
     reject(&[
         ("PUBACK identifier 0", "40 02 0000", MALFORMED),
-        ("PUBACK with a foreign code", "40 03 0001 8e", PROTOCOL),
+        ("PUBACK with a DISCONNECT code", "40 03 0001 8e", PROTOCOL),
         ("CONNACK", "20 03 00 00 00", PROTOCOL),
         ("SUBACK", "90 04 0001 00 00", PROTOCOL),
         ("UNSUBACK", "b0 04 0001 00 00", PROTOCOL),
@@ -206,9 +206,9 @@ async fn mqtt_3_5_25_26_disconnect() {
     assert_eq!(
         client.closed().await,
         None,
-        "bytes behind DISCONNECT are nobody's"
+        "bytes after DISCONNECT are ignored"
     );
-    crate::common::eventually("it counts as a goodbye", || {
+    crate::common::eventually("it counts as a client disconnect", || {
         world
             .metrics
             .closed(weida_mqtt::metrics::Closed::Client)

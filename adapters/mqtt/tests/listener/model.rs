@@ -97,7 +97,7 @@ impl Reader {
 
     async fn read(&mut self) -> Packet {
         let packet = self.client.as_mut().unwrap().next().await;
-        let packet = packet.expect("the gateway closes no model client");
+        let packet = packet.expect("the server closed the connection");
         match &packet {
             Packet::Publish(publish) => self.on_publish(publish),
             Packet::PubRel(ack) => {
@@ -135,7 +135,11 @@ impl Reader {
             );
             self.got.push(payload);
         } else {
-            assert_eq!(publish.qos, QoS::AtLeastOnce, "{payload} came twice");
+            assert_eq!(
+                publish.qos,
+                QoS::AtLeastOnce,
+                "{payload} was delivered twice"
+            );
         }
     }
 
@@ -311,7 +315,7 @@ impl Model {
         // A kill can take more acknowledgements than the window has places: their copies come once more, bit by bit.
         let deadline = Instant::now() + Duration::from_secs(10);
         while self.world.metrics.queue_messages.get() > 0 {
-            assert!(Instant::now() < deadline, "something stays in a queue");
+            assert!(Instant::now() < deadline, "a queue did not drain");
             for reader in &mut self.readers {
                 reader.ping().await;
                 while !reader.unanswered.is_empty() {

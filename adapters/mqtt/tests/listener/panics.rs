@@ -22,7 +22,7 @@ impl Fabric for Faulty {
     }
 
     fn turned_away(&self, _: &TurnedAway) {
-        panic!("wanted by the test");
+        panic!("intentional panic");
     }
 }
 
@@ -38,17 +38,17 @@ async fn a_panicking_session_leaves_no_filter_behind() {
     assert_eq!(
         other.publish_acked("left/here", b"x").await,
         ReasonCode::Success,
-        "somebody holds the filter"
+        "the subscription exists"
     );
     victim.publish("faulty/x", b"panic", QoS::AtLeastOnce).await;
-    eventually("the session is gone", || world.metrics.sessions.get() == 1).await;
+    eventually("the session ends", || world.metrics.sessions.get() == 1).await;
     assert_eq!(world.metrics.closed(Closed::Internal).get(), 1);
     assert_eq!(world.metrics.inflight.get(), 0);
     assert_eq!(world.metrics.queue_messages.get(), 0);
     assert_eq!(
         other.publish_acked("left/here", b"x").await,
         ReasonCode::NoMatchingSubscribers,
-        "the filter left with its session"
+        "the subscription was removed"
     );
     let mut again = world.client("victim").await;
     again.ping().await;

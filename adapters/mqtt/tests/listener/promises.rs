@@ -65,7 +65,10 @@ async fn mqtt_4_3_every_promise_waits_for_the_disk() {
     let mut away = Client::connect(world.addr, stays("away")).await;
     away.subscribe("x", QoS::ExactlyOnce).await;
     drop(away);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let mut client = Client::connect(world.addr, stays("c")).await;
     client.subscribe("old", QOS1).await;
     client.subscribe("double", QoS::ExactlyOnce).await;
@@ -125,7 +128,7 @@ async fn mqtt_3_4_no_session_begins_without_the_disk() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let_in = Client::try_connect(world.addr, stays("kept")).await;
     }
-    assert!(!present(&let_in), "of the refused ones nothing is left");
+    assert!(!present(&let_in), "the refused connections left no session");
 }
 
 /// A message that went from the line of a shared subscription to a member is on the way to the disk again, and its publisher
@@ -154,7 +157,10 @@ async fn mqtt_5_5_a_message_that_moves_is_acknowledged_when_it_is_safe() {
     boss.publish_acked("jobs", b"3").await;
     assert_eq!(&member.message().await.payload[..], b"3");
     drop(member);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the member is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     boss.publish_acked("jobs", b"4").await;
     world.kill().await;
     let world = World::on(kept(), &disk).await;
@@ -196,7 +202,10 @@ async fn mqtt_3_4_a_full_store_refuses_and_recovers() {
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let mut first = world.client("first").await;
     let mut taken = 0;
     loop {
@@ -217,7 +226,7 @@ async fn mqtt_3_4_a_full_store_refuses_and_recovers() {
     assert_eq!(
         nobody,
         ReasonCode::NoMatchingSubscribers,
-        "it needs no room"
+        "an unmatched message needs no space"
     );
     let refused = Client::try_connect(world.addr, stays("new")).await;
     assert_eq!(refused.refusal(), Some(ReasonCode::QuotaExceeded));
@@ -309,7 +318,10 @@ async fn mqtt_18_48_nothing_outlives_a_revoked_grant() {
     let mut reader = Client::connect(world.addr, stays("r")).await;
     reader.subscribe("#", QOS1).await;
     drop(reader);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let mut client = world.client("p").await;
     for topic in ["secret/1", "open/1"] {
         let mut publish = message(topic, b"", QOS1);
@@ -345,7 +357,10 @@ async fn mqtt_4_8_sessions_without_a_listener_are_purged() {
         let mut client = Client::connect(world.addr, stays(id).expiry(expiry)).await;
         client.subscribe("x", QOS1).await;
     }
-    eventually("both are away", || world.metrics.sessions_away.get() == 2).await;
+    eventually("both sessions are offline", || {
+        world.metrics.sessions_away.get() == 2
+    })
+    .await;
     world.client("p").await.publish_acked("x", b"").await;
     world.stop().await;
     rewrite(
@@ -382,7 +397,10 @@ async fn mqtt_12_1_long_queues_are_on_the_disk() {
             let mut reader = Client::connect(world.addr, stays(id)).await;
             reader.subscribe("x", qos).await;
         }
-        eventually("all are away", || world.metrics.sessions_away.get() == 4).await;
+        eventually("all sessions are offline", || {
+            world.metrics.sessions_away.get() == 4
+        })
+        .await;
         let mut client = world.client("p").await;
         for n in 0..MESSAGES {
             let payload = format!("{n:04}{}", "-".repeat(1000));
@@ -427,7 +445,7 @@ async fn mqtt_12_1_long_queues_are_on_the_disk() {
 #[tokio::test]
 async fn mqtt_3_4_an_operator_ends_connections_and_sessions() {
     let world = World::on(kept(), &Disk::new()).await;
-    assert!(!world.end_session("c", true), "there is none");
+    assert!(!world.end_session("c", true), "the session does not exist");
     for purge in [false, true] {
         let mut client = Client::connect(world.addr, stays("c")).await;
         client.subscribe("x", QOS1).await;
@@ -438,7 +456,10 @@ async fn mqtt_3_4_an_operator_ends_connections_and_sessions() {
         assert_eq!(present(&client), !purge);
         drop(client);
     }
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     assert!(!world.end_session("c", false), "no client is connected");
     assert!(world.end_session("c", true));
     assert!(!present(&Client::connect(world.addr, stays("c")).await));

@@ -89,7 +89,7 @@ async fn gateway_7_4_grants_change_under_connected_clients() {
     );
     assert_eq!(writer.publish_acked("a/1", b"").await, ReasonCode::Success);
     let got = reader.message().await;
-    assert_eq!(got.topic.as_str(), "a/1", "b/1 is not granted any more");
+    assert_eq!(got.topic.as_str(), "a/1", "b/1 is no longer allowed");
     reader.acknowledge(&got).await;
     reader.silent_for(QUIET).await;
     config.grants = vec![allow("user:ann", &["#"], &["#"])];
@@ -124,7 +124,7 @@ async fn gateway_7_4_a_listener_whose_address_stays_keeps_its_socket() {
     assert_eq!(
         stays.publish_acked("x", &large).await,
         ReasonCode::NoMatchingSubscribers,
-        "the old configuration"
+        "the old configuration is still active"
     );
     goes.ping().await;
 

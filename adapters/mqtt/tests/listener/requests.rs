@@ -69,7 +69,7 @@ async fn mqtt_11_4_a_request_without_a_response_topic_says_so() {
         .publish("ask/life", b"question", QoS::AtLeastOnce)
         .await;
     let Some(weida_mqtt::codec::Packet::PubAck(ack)) = client.next().await else {
-        panic!("a PUBACK comes")
+        panic!("expected PUBACK")
     };
     assert_eq!(ack.reason, ReasonCode::TopicNameInvalid);
     let said = ack.properties.reason_string.unwrap();
@@ -110,7 +110,7 @@ async fn a_failed_request_is_answered_with_its_word() {
         assert_eq!(
             client.puback().await.1,
             ReasonCode::Success,
-            "sent = the exchange is open"
+            "with ack_on = sent, PUBACK does not wait for the reply"
         );
         let got = watch.message().await;
         assert!(got.payload.is_empty());
@@ -139,7 +139,7 @@ async fn a_request_must_be_answerable_by_its_sender() {
     client.publish_with(request("ask/x", "secret/door")).await;
     assert_eq!(client.puback().await.1, ReasonCode::NotAuthorized);
     probe.release_all();
-    eventually("only one was asked", || probe.seen() == 1).await;
+    eventually("only one request is forwarded", || probe.seen() == 1).await;
 }
 
 /// A weida requester gets the first right answer of an MQTT responder.
@@ -180,7 +180,7 @@ async fn a_weida_requester_gets_the_mqtt_answer() {
     assert_eq!(
         responder.puback().await.1,
         ReasonCode::NoMatchingSubscribers,
-        "one shot"
+        "only the first reply is accepted"
     );
     assert_eq!(world.metrics.late_reply.get(), 1);
 }
@@ -219,7 +219,10 @@ async fn mqtt_11_4_who_gets_no_copy_is_not_waited_for() {
     let mut device = Client::connect(world.addr, Options::v5("device").expiry(3600)).await;
     device.subscribe("rpc/#", QoS::AtMostOnce).await;
     drop(device);
-    eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+    eventually("the session is offline", || {
+        world.metrics.sessions_away.get() == 1
+    })
+    .await;
     let deadline = Instant::now() + Duration::from_secs(3600);
     let settled = probe.request(envelope("rpc.7", b""), deadline);
     let heard = timeout(Duration::from_secs(10), settled).await;

@@ -180,7 +180,7 @@ async fn mqtt_18_12_retained_messages_are_sent_for_everything() {
             }
         }
     }
-    eventually("nothing is held", || {
+    eventually("the queue is empty", || {
         world.metrics.queue_messages.get() == 0
     })
     .await;
@@ -244,7 +244,7 @@ async fn mqtt_7_a_will_is_retained() {
     let mut options = Options::v5("dying").will("will/x", "gone", None);
     options.connect.will.as_mut().unwrap().retain = true;
     drop(Client::connect(world.addr, options).await);
-    eventually("the will is there", || {
+    eventually("the will is retained", || {
         world.metrics.retained_messages.get() == 1
     })
     .await;

@@ -142,10 +142,7 @@ async fn mqtt_8_3_silence_is_judged_after_the_socket_was_read() {
     for _ in 0..3 {
         client.publish("x", &[0; 1_000_000], QoS::AtLeastOnce).await;
     }
-    eventually("it is not read any more", || {
-        world.metrics.inflight.get() == 3
-    })
-    .await;
+    eventually("reading is paused", || world.metrics.inflight.get() == 3).await;
     client.send(&Packet::Pingreq).await;
     later(Duration::from_secs(60)).await;
     probe.resume();
@@ -182,7 +179,7 @@ async fn mqtt_11_3_the_published_qos_crosses() {
         assert_eq!(got.at_most_once, qos == QoS::AtMostOnce);
         let got = low.next().await;
         assert_eq!(got.meta.get("mqtt.qos"), mark);
-        assert!(got.at_most_once, "the cap makes it so");
+        assert!(got.at_most_once, "qos_cap = 0 forces at-most-once");
     }
 }
 
@@ -220,7 +217,7 @@ async fn mqtt_n8_two_topics_may_pass_each_other() {
     client.publish("first", b"", QoS::AtLeastOnce).await;
     client.publish("second", b"", QoS::AtLeastOnce).await;
     fast.next().await;
-    assert_eq!(slow.seen(), 0, "the first is behind the second");
+    assert_eq!(slow.seen(), 0, "the second message overtook the first");
     slow.resume();
     slow.next().await;
 }
@@ -242,10 +239,10 @@ async fn mqtt_n15_a_blocked_route_stops_publishes_and_nothing_else() {
     for _ in 0..3 {
         client.publish("blocked", b"", QoS::AtLeastOnce).await;
     }
-    client.publish("free", b"goes on", QoS::AtLeastOnce).await;
+    client.publish("free", b"passes", QoS::AtLeastOnce).await;
     assert_eq!(
         &free.next().await.payload[..],
-        b"goes on",
+        b"passes",
         "the window is not full yet"
     );
     let started = Instant::now();
@@ -330,7 +327,7 @@ async fn qos0_into_a_full_route_waits_a_second_then_drops() {
         "no second wait while it stays full"
     );
     let dropped = routes.counters("in").dropped.of(DropCause::QueueFull);
-    assert_eq!(dropped, 71, "one message keeps the client's turn");
+    assert_eq!(dropped, 71, "one message stays queued");
     assert_eq!(world.metrics.refused(Op::Publish, Cause::Limit).get(), 71);
     probe.resume();
     assert!(probe.next().await.payload.is_empty());
@@ -531,7 +528,7 @@ async fn route_calls_outlive_their_client() {
     eventually("the session ends", || world.metrics.sessions.get() == 0).await;
     probe.resume();
     assert_eq!(&probe.next().await.payload[..], b"parked");
-    eventually("it is held", || probe.held() == 1).await;
+    eventually("the route has the message", || probe.held() == 1).await;
     probe.release_all();
     let drained = world.stop().await;
     assert_eq!(drained.cut_publishes, 0);
@@ -561,9 +558,12 @@ async fn mqtt_8_1_what_clients_leave_in_front_of_a_full_route_is_bounded() {
     client.publish("x", b"", QoS::AtMostOnce).await;
     client.disconnect(ReasonCode::Success).await;
     client.closed().await;
-    eventually("QoS 0 is given up", || dropped() == 1).await;
+    eventually("the QoS 0 message is dropped", || dropped() == 1).await;
     probe.resume();
-    eventually("the two that had a place arrive", || probe.seen() == 2).await;
+    eventually("the two messages within the limit arrive", || {
+        probe.seen() == 2
+    })
+    .await;
     assert_eq!(world.stop().await.cut_publishes, 0);
 }
 
@@ -590,7 +590,7 @@ async fn s8_31_a_client_id_is_a_label_and_nothing_else() {
     assert_eq!(got.peer, None);
     let shown = got.session.unwrap();
     assert_eq!(shown.principal, Some(Principal::anonymous()));
-    assert_eq!(&*shown.foreign, fingerprint, "shown as a claim");
+    assert_eq!(&*shown.foreign, fingerprint, "reported as the client ID");
 }
 
 /// Reserved names from a client are removed and counted, and so is a loop mark.
@@ -688,7 +688,7 @@ async fn a_delivery_is_settled_when_every_session_acknowledged() {
     a.acknowledge(&first).await;
     assert!(
         timeout(QUIET, &mut settled).await.is_err(),
-        "one session has not answered"
+        "one session has not acknowledged"
     );
     b.acknowledge(&second).await;
     assert_eq!(settled.await, Outcome::Receipt);
@@ -742,7 +742,11 @@ async fn deliveries_that_do_not_arrive_say_why() {
         let got = a.message().await;
         a.acknowledge(&got).await;
     });
-    assert_eq!(outcome, Outcome::Receipt, "exactly the bound passes");
+    assert_eq!(
+        outcome,
+        Outcome::Receipt,
+        "a message at the limit is delivered"
+    );
     let one_over = push("x", vec![0; 2049]).await;
     assert_eq!(one_over, Outcome::Refused(Refusal::TooLarge));
     let (outcome, _) = tokio::join!(push("x", vec![1]), async {
@@ -968,7 +972,7 @@ async fn a_route_takes_only_what_its_listener_accepted() {
     assert_eq!(
         &here.message().await.payload[..],
         b"local only",
-        "one group, one exchange"
+        "listeners of one group exchange messages"
     );
     here.publish("y", b"routed", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"routed");

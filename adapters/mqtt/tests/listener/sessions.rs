@@ -40,7 +40,7 @@ fn present(client: &Client) -> bool {
 async fn lose(world: &World, client: Client) {
     let away = world.metrics.sessions_away.get();
     drop(client);
-    eventually("the session is without a client", || {
+    eventually("the session is offline", || {
         world.metrics.sessions_away.get() > away
     })
     .await;
@@ -265,11 +265,11 @@ async fn mqtt_4_8_disconnect_changes_the_expiry() {
     client.send(&Packet::Disconnect(goodbye.clone())).await;
     client.closed().await;
     let mut client = Client::connect(world.addr, stays("c")).await;
-    assert!(!present(&client), "it ended");
+    assert!(!present(&client), "the session ended");
     client.disconnect(ReasonCode::Success).await;
     client.closed().await;
     let client = Client::connect(world.addr, stays("c")).await;
-    assert!(present(&client), "as agreed in CONNECT");
+    assert!(present(&client), "the expiry from CONNECT applies");
     let mut other = Client::connect(world.addr, Options::v5("other")).await;
     goodbye.properties.session_expiry_secs = Some(5);
     other.send(&Packet::Disconnect(goodbye)).await;
@@ -310,7 +310,11 @@ async fn mqtt_18_38_the_receive_maximum_of_the_client_holds() {
         reader.message().await;
     }
     reader.send(&Packet::Pingreq).await;
-    assert_eq!(reader.next().await, Some(Packet::Pingresp), "no eleventh");
+    assert_eq!(
+        reader.next().await,
+        Some(Packet::Pingresp),
+        "the window is full"
+    );
 }
 
 /// Ten thousand QoS 2 messages wait: every one arrives, in order, once. [mqtt 18 #50]

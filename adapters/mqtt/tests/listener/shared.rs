@@ -51,8 +51,11 @@ async fn mqtt_5_5_every_message_reaches_one_member() {
     }
     topics.sort_unstable();
     topics.dedup();
-    assert_eq!(topics.len(), usize::from(MESSAGES), "none twice");
-    eventually("nothing waits", || world.metrics.share_messages.get() == 0).await;
+    assert_eq!(topics.len(), usize::from(MESSAGES), "no duplicates");
+    eventually("the group's queue is empty", || {
+        world.metrics.share_messages.get() == 0
+    })
+    .await;
     workers.shutdown().await;
 }
 
@@ -77,7 +80,7 @@ async fn mqtt_18_26_connected_members_get_everything() {
         assert!(!publish.dup, "it is new to this client");
         got.push(publish.payload[0]);
     }
-    assert_eq!(got[4..], held, "in their order");
+    assert_eq!(got[4..], held, "in the original order");
     got.sort_unstable();
     assert_eq!(got, (0..8).collect::<Vec<_>>());
     for at in 8..10u8 {
@@ -122,7 +125,7 @@ async fn mqtt_5_5_a_qos_2_message_stays_with_its_client() {
     assert_eq!(&b.message().await.payload[..], b"2");
     drop(a);
     let policy = weida_mqtt::config::QueueFull::DropNewest;
-    eventually("it is counted", || {
+    eventually("the drop is counted", || {
         world.metrics.queue_dropped(policy).get() == 1
     })
     .await;
@@ -187,7 +190,7 @@ async fn mqtt_11_4_a_request_goes_to_one_of_shared_responders() {
             request.properties.message.correlation_data.clone();
         asked.publish_with(reply).await;
         let Outcome::Reply(reply) = answer.await else {
-            panic!("no answer");
+            panic!("expected a reply");
         };
         assert_eq!(&reply.payload[..], b"!");
         other.silent_for(QUIET).await;
@@ -212,7 +215,10 @@ async fn mqtt_5_5_reassign_decides_when_others_get_a_message() {
         a.message().await;
         let mut b = worker(&world, "b", 9).await;
         drop(a);
-        eventually("it is away", || world.metrics.sessions_away.get() == 1).await;
+        eventually("the session is offline", || {
+            world.metrics.sessions_away.get() == 1
+        })
+        .await;
         if reassign == Reassign::OnDisconnect {
             let got = b.message().await;
             assert_eq!((&got.payload[..], got.dup), (&b"1"[..], false));

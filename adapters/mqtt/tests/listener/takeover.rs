@@ -137,7 +137,7 @@ async fn scenario_21_mqtt_4_7_flapping_bans_the_newest_address() {
     let again = Client::try_connect(world.addr, Options::v5("flap")).await;
     assert_eq!(again.refusal(), Some(ReasonCode::Banned));
     let v4 = Client::try_connect(world.addr, Options::v4("flap")).await;
-    assert_eq!(v4.refusal(), None, "3.1.1 has no code for it: closed");
+    assert_eq!(v4.refusal(), None, "3.1.1 has no return code for a ban");
     let _another_id = world.client("other").await;
 }
 
@@ -174,7 +174,7 @@ async fn racing_connects_of_one_id_leave_exactly_one() {
     }
     assert!(alive >= 1);
     assert_eq!(told + alive, 8);
-    crate::common::eventually("one stays", || world.metrics.sessions.get() == 1).await;
+    crate::common::eventually("one session remains", || world.metrics.sessions.get() == 1).await;
 }
 
 /// A takeover is logged with both addresses and the claim quoted. [S8-35]

@@ -287,14 +287,14 @@ async fn mqtt_9_1_a_client_certificate_is_a_login() {
     assert_eq!(
         answers.0,
         Some(ReasonCode::NotAuthorized),
-        "verified, but no grant"
+        "authenticated, but no ACL rule matches"
     );
     let stranger = Pki::new().issue("press-9", &[]);
     let refused = match dial(&stranger).await {
         Err(_) => true,
         Ok(tls) => greet(tls, None, "x").await == (None, None),
     };
-    assert!(refused, "a certificate of another anchor");
+    assert!(refused, "a certificate from another CA");
 }
 
 /// Old and new TLS, with and without ALPN; whoever returns resumes with the ticket that it got. [mqtt 3.1]

@@ -45,7 +45,7 @@ async fn mqtt_3_1_the_kernel_names_the_client_of_a_unix_socket() {
     let other = client.publish_acked("other", b"").await;
     assert_eq!(other, ReasonCode::NotAuthorized);
     world.stop().await;
-    assert!(!path.exists(), "the file goes with its listener");
+    assert!(!path.exists(), "the socket file is removed");
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_dead_socket_is_replaced_and_nothing_else() {
     assert_eq!(
         connect(&path, Options::v5("c")).await.refusal(),
         Some(ReasonCode::NotAuthorized),
-        "served, and nothing is granted to a uid"
+        "the listener is up, and no ACL rule matches the UID"
     );
     let plain = dir.path().join("plain");
     std::fs::write(&plain, "text").unwrap();

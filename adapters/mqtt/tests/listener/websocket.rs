@@ -133,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     async fn next_frame(&mut self) -> Option<Frame> {
         timeout(PATIENCE, self.read_frame())
             .await
-            .expect("nothing came")
+            .expect("timed out waiting for a frame")
     }
 
     async fn read_frame(&mut self) -> Option<Frame> {
@@ -278,8 +278,14 @@ async fn mqtt_3_5_28_frames_that_mqtt_does_not_have() {
     type Wrong = (&'static str, u8, &'static [u8], bool, u16);
     let rows: [Wrong; 6] = [
         ("text", FIN | TEXT, b"hello", true, 1003),
-        ("text that is none", FIN | TEXT, b"\xff\xff", true, 1003),
-        ("continues nothing", FIN | CONTINUATION, b"x", true, 1002),
+        ("invalid UTF-8 text", FIN | TEXT, b"\xff\xff", true, 1003),
+        (
+            "unexpected continuation",
+            FIN | CONTINUATION,
+            b"x",
+            true,
+            1002,
+        ),
         ("unmasked", FIN | BINARY, b"\xc0\0", false, 1002),
         ("reserved bit", FIN | 0x40 | BINARY, b"\xc0\0", true, 1002),
         ("unknown opcode", FIN | 3, b"x", true, 1002),

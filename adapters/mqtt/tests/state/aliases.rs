@@ -80,7 +80,7 @@ fn mqtt_5_6_a_packet_that_is_not_written_teaches_nothing() {
     assert_eq!(
         sent(&mut connection, "a"),
         ("a".into(), Some(1)),
-        "taught only now"
+        "the alias is assigned only now"
     );
     // 2 + 2 + 1 + 1 + 6 = 12 bytes: room for the message, not for an alias of three bytes.
     let mut exact = publish("b", QoS::AtMostOnce, None);
@@ -90,9 +90,5 @@ fn mqtt_5_6_a_packet_that_is_not_written_teaches_nothing() {
         connection.publish(&exact, &mut wire).unwrap().packet_bytes,
         12
     );
-    assert_eq!(
-        sent(&mut connection, "b").0,
-        "b",
-        "the alias was not taught by it"
-    );
+    assert_eq!(sent(&mut connection, "b").0, "b", "no alias was assigned");
 }

@@ -26,7 +26,7 @@ fn mqtt_3_5_17_aliases_above_the_maximum_or_never_set() {
     let now = start();
     let mut connection = connected(Version::V5);
     let Ok(Event::Publish(heard)) = connection.on_packet(with_alias("a/b", 16), now) else {
-        panic!("16 is what we announce")
+        panic!("16 is the advertised maximum")
     };
     assert_eq!(
         (heard.topic.as_str(), heard.properties.topic_alias),
@@ -135,7 +135,7 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
             ..
         }) = connection.on_packet(packet, now)
         else {
-            panic!("the connection lives")
+            panic!("expected a rejected message")
         };
         assert_eq!(packet_id, Some(id(2)));
         assert_eq!(violation.packet_id(), Some(id(2)));
@@ -148,7 +148,7 @@ fn mqtt_3_5_27_deep_and_long_topics_cost_one_message() {
     assert_eq!(
         connection.unacknowledged(),
         1,
-        "what is refused is not open"
+        "rejected messages use no receive quota"
     );
     // A refused topic keeps its alias number, and stays refused under it.
     let refused = connection.on_packet(with_alias(&deep, 1), now);

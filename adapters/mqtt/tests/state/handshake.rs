@@ -49,7 +49,7 @@ fn mqtt_3_3_connack_announces_what_is_not_there() {
     assert_eq!(said.shared_subscription_available, Some(false));
     assert_eq!(
         said.wildcard_subscription_available, None,
-        "the default is not spelled out"
+        "default values are omitted"
     );
     assert_eq!(said.receive_maximum.map(|n| n.get()), Some(64));
     assert_eq!(said.maximum_packet_bytes.map(|n| n.get()), Some(1_114_112));

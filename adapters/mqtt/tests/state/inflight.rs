@@ -96,7 +96,7 @@ fn mqtt_8_1_never_more_in_flight_than_the_peer_allows() {
     let sent = connection
         .publish(&publish("t", QoS::AtLeastOnce, None), &mut wire)
         .unwrap();
-    assert_eq!(sent.packet_id, Some(id(3)), "identifiers move on");
+    assert_eq!(sent.packet_id, Some(id(3)), "identifiers keep increasing");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn mqtt_3_4_an_identifier_in_use_is_0x91_in_5_and_heard_again_in_3_1_1() {
         ..
     }) = connection.on_packet(packet(), now)
     else {
-        panic!("answered, not closed")
+        panic!("expected a rejected message")
     };
     assert_eq!(packet_id, Some(id(9)));
     assert_eq!(violation.reason_code(), ReasonCode::PacketIdentifierInUse);
@@ -231,7 +231,11 @@ fn mqtt_4_5_a_qos_2_exchange_counts_until_it_is_released() {
     assert_eq!(connection.unacknowledged(), 0);
     connection.on_packet(packet(QoS::ExactlyOnce), now).unwrap();
     connection.pubrec(id(9), ReasonCode::QuotaExceeded);
-    assert_eq!(connection.unacknowledged(), 0, "a refusal ends it");
+    assert_eq!(
+        connection.unacknowledged(),
+        0,
+        "a rejection ends the exchange"
+    );
 }
 
 /// What an earlier connection left in flight takes credit of the new one, with the identifiers it had. [mqtt 4.6]

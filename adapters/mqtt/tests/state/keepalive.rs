@@ -111,7 +111,7 @@ fn mqtt_3_1_no_connect_in_time_is_a_close_without_a_word() {
     assert_eq!(
         connection.next_deadline(),
         Some(deadline),
-        "bytes do not move it"
+        "partial input does not extend the deadline"
     );
     assert_eq!(connection.on_timeout(now), None);
     let violation = connection.on_timeout(deadline).unwrap();

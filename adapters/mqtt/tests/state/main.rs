@@ -1,9 +1,6 @@
 //! Floor 2, with the clock in the hand: the connection machine, credit, aliases, keep-alive.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod aliases;
 mod bad_input;

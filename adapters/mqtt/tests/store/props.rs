@@ -13,7 +13,7 @@ use weida_mqtt::store::keys::{self, Lane, StoredKey, Table};
 use weida_mqtt::store::rows::{MessageRow, open, seal};
 
 fn text() -> impl Strategy<Value = Utf8Bytes> {
-    "[^\u{0}]{0,12}".prop_map(|text| Utf8Bytes::parse(&text).expect("it holds no NUL"))
+    "[^\u{0}]{0,12}".prop_map(|text| Utf8Bytes::parse(&text).expect("the text contains no NUL"))
 }
 
 fn topic() -> impl Strategy<Value = TopicName> {

@@ -255,8 +255,7 @@ impl HeaderEncoder {
                 REVISION if self.destination == Destination::Bucket => EXPECTED_REVISION,
                 _ if commands_server(name) && !self.allowed.contains(name) => {
                     return Err(format!(
-                        "header {name:?} commands the NATS server; add it to allow_nats_headers or \
-                         remove it with set.drop_meta"
+                        "header {name:?} is a command to the NATS server; add it to allow_nats_headers or remove it with set.drop_meta"
                     ));
                 }
                 MSG_ID if envelope.id.is_anew() => MESSAGE_ID,

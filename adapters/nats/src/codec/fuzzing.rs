@@ -23,7 +23,8 @@ pub fn nats_headers(data: &[u8]) {
     let Ok(read) = HeaderBlock::parse(data) else {
         return;
     };
-    let again = HeaderBlock::parse(&read.headers.to_block()).expect("what was read can be written");
-    assert_eq!(again.headers, read.headers, "reads the same again");
+    let again =
+        HeaderBlock::parse(&read.headers.to_block()).expect("parsed headers can be encoded");
+    assert_eq!(again.headers, read.headers, "headers round-trip");
     assert_eq!((again.unreadable, again.status), (0, None));
 }

@@ -41,7 +41,7 @@ pub struct NatsOptions {
     /// The JetStream domain, if the servers have several.
     pub jetstream_domain: Option<String>,
     /// The prefix of reply subjects. The user must be allowed to subscribe and publish below it.
-    #[default(Subject::parse("_INBOX").expect("a word is a valid subject"))]
+    #[default(Subject::parse("_INBOX").expect("`_INBOX` is a valid subject"))]
     pub inbox_prefix: Subject,
     /// Declares that the servers have `sync_interval: always`, which allows `ack_on = "stored"`.
     pub sync_always: bool,

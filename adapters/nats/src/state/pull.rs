@@ -211,7 +211,11 @@ mod tests {
         let (mut pull, now) = pull();
         let ask = |id, messages| Some(Ask { id, messages });
         assert_eq!(pull.next_ask(14, now), ask(0, 10));
-        assert_eq!(pull.next_ask(14, now), None, "four would be a dribble");
+        assert_eq!(
+            pull.next_ask(14, now),
+            None,
+            "a request for four is too small"
+        );
         for _ in 0..9 {
             pull.on_message(now);
         }

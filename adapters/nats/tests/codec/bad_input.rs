@@ -32,7 +32,7 @@ fn malformed_client_lines_are_rejected() {
     assert_eq!(
         super::decode::<ClientOp>(b"PUB \xff 1\r\n"),
         Err(V::BadWord),
-        "no text"
+        "not UTF-8"
     );
 }
 

@@ -1,9 +1,6 @@
 //! The codec from outside: golden vectors, hostile bytes, and how reads happen to split.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
 mod props;

@@ -15,7 +15,7 @@ fn check_golden<O: Op + Clone + PartialEq + Debug>(wire: &str, op: &O) {
     buffer.extend_from_slice(b"P");
     let decoded = Decoder::new(Limits::default()).decode(&mut buffer);
     assert_eq!(decoded, Ok(Decoded::Op(op.clone())));
-    assert_eq!(&*buffer, b"P", "what follows stays");
+    assert_eq!(&*buffer, b"P", "trailing bytes are not consumed");
     let mut written = BytesMut::new();
     op.encode(&mut written);
     assert_eq!(written, wire);

@@ -1,9 +1,6 @@
 //! The connector against a server that does exactly what a test says. [nats 14] [nats 19: N-25]
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod server;
 mod streams;
@@ -212,12 +209,12 @@ async fn nats_18_2_nothing_is_said_to_the_acknowledgement_of_a_stream() {
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
     let ClientOp::Publish(answer) = peer.next().await else {
-        panic!("no answer")
+        panic!("expected a reply")
     };
     assert_eq!(
         answer.subject.as_str(),
         "_INBOX.x",
-        "the first thing that is said"
+        "the first publish is the reply to the valid request"
     );
     assert_eq!((probe.seen(), world.count(&NO_REPLY_SUBJECT)), (1, 3));
     world.stop().await;

@@ -85,7 +85,7 @@ impl Peer {
                     Decoded::Op(op) => break op,
                     Decoded::NeedMore(_) => {
                         let read = timeout(PATIENCE, self.socket.read_buf(&mut self.read)).await;
-                        assert!(read.unwrap().unwrap() > 0, "the client left");
+                        assert!(read.unwrap().unwrap() > 0, "the client disconnected");
                     }
                 }
             };

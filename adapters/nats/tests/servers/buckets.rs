@@ -50,7 +50,7 @@ async fn nats_19_n19_values_are_written_read_and_watched(version: Version) {
     assert_eq!(
         missing,
         Outcome::Refused(Refusal::UnknownEndpoint),
-        "not there is not empty"
+        "a missing key is not an empty value"
     );
     assert_eq!(push(&put, envelope("app.a", "1")).await, Outcome::Accepted);
     let Outcome::Reply(value) = request(&get, envelope("app.a", "")).await else {

@@ -61,7 +61,7 @@ async fn nats_18_14_a_restart_keeps_the_consumer_and_its_place(version: Version)
         let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
         created.insert(info["created"].to_string());
     }
-    assert_eq!(created.len(), 1, "it is the same one");
+    assert_eq!(created.len(), 1, "the consumer was not recreated");
 }
 
 async fn an_update_changes_what_the_route_names_and_nothing_else(version: Version) {
@@ -150,7 +150,7 @@ async fn nats_19_n18_several_filters_need_a_server_that_knows_them() {
                 |reach| matches!(reach, ConnectionState::Failed(why) if why.contains("2.10"));
             world.reaches("in", broken).await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;
-            assert_eq!(names["total"], 0, "none was made");
+            assert_eq!(names["total"], 0, "no consumer was created");
         } else {
             assert_eq!(
                 (next(&probe).await.payload, next(&probe).await.payload),

@@ -116,7 +116,7 @@ async fn nats_19_n17_a_group_loses_nothing_when_a_server_closes(version: Version
     let all = eventually(&mut all, PATIENCE).await;
     assert!(all, "{} of {sent}", arrived.len());
     assert_eq!(arrived.iter().collect::<BTreeSet<_>>().len(), sent);
-    assert_eq!(arrived.len(), sent, "none came twice");
+    assert_eq!(arrived.len(), sent, "no duplicates");
     assert_eq!(world.count(&LAME_DUCK), 1);
     assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;

@@ -60,7 +60,7 @@ async fn is_refused(broker: Table) {
     assert_eq!(
         world.count_with(&BROKER_DISCONNECTS, &[("reason", "refused")]),
         1,
-        "and not tried again at once"
+        "a rejected login is not retried immediately"
     );
     world.stop().await;
 }

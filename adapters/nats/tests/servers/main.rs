@@ -3,10 +3,7 @@
 //! Each test runs with both, because they differ in what they know and in how they say no; where versions between them have ways of
 //! their own, with those too.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests may panic like the tests they serve"
-)]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod buckets;
 mod clusters;

@@ -176,7 +176,7 @@ async fn nats_19_n21_many_cuts_leave_nothing_behind(version: Version) {
     }
     let until = Instant::now() + PATIENCE;
     while subscriptions(monitor).await != before {
-        assert!(Instant::now() < until, "connections stay behind");
+        assert!(Instant::now() < until, "connections were leaked");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let client = client_of(&server).await;
@@ -280,7 +280,7 @@ async fn nats_19_n17_a_server_that_will_close_is_left_for_another(version: Versi
         "{} of {expected}",
         probe.seen()
     );
-    assert!(probe.seen() <= expected, "none came twice");
+    assert!(probe.seen() <= expected, "no duplicates");
     assert_eq!(world.count(&BROKER_CONNECTS), 2);
     world.stop().await;
 }

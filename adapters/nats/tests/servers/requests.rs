@@ -38,7 +38,7 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
     assert_eq!(nobody, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(
         begun.elapsed() < Duration::from_secs(1),
-        "nobody is not waited for"
+        "no responders fails immediately"
     );
 
     let client = client_of(&server).await;
@@ -72,7 +72,7 @@ async fn nats_19_n13_weida_peers_ask_responders_at_the_broker(version: Version) 
             panic!("{number}: {outcome:?}")
         };
         assert_eq!(reply.payload, format!("re {number}"));
-        assert_eq!(reply.peer, None, "no answer from there is a weida peer's");
+        assert_eq!(reply.peer, None, "a NATS reply has no weida peer");
     }
     let refused = request(&out, envelope("price.get", "bad")).await;
     assert_eq!(refused, Outcome::Refused(Refusal::Rejected));
@@ -110,7 +110,7 @@ async fn nats_19_n13_requesters_at_the_broker_ask_weida_peers(version: Version) 
         "unknown-endpoint"
     );
     let seen = probe.seen();
-    client.publish("temp.get", "nobody asked").await;
+    client.publish("temp.get", "not a request").await;
     let counted = || world.count(&NO_REPLY_SUBJECT) == 1;
     assert!(eventually(counted, PATIENCE).await);
     assert_eq!(probe.seen(), seen);
@@ -147,7 +147,7 @@ async fn nats_19_n13_who_comes_late_or_has_gone_disturbs_nobody(version: Version
     let Outcome::Reply(reply) = second.await else {
         panic!("no reply")
     };
-    assert_eq!(reply.payload, "2", "and not what came late");
+    assert_eq!(reply.payload, "2", "the late reply is ignored");
 
     probe.hold();
     let gone = client.0.request("temp.get", "now".into());

@@ -64,7 +64,7 @@ async fn nats_19_n04_a_message_is_acknowledged_when_its_route_is_done(version: V
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
     assert_eq!(
         info["num_ack_pending"], 256,
-        "nothing is acknowledged before its time"
+        "nothing is acknowledged early"
     );
     probe.release_all();
     client.settled("ORDERS", "weida", 0).await;
@@ -142,7 +142,7 @@ async fn nats_19_n08_poison_ends_and_the_rest_goes_on(version: Version) {
         Vec::new(),
     );
     client.settled("ORDERS", "weida", 0).await;
-    assert_eq!(probe.seen(), 5, "one was only given back for a while");
+    assert_eq!(probe.seen(), 5, "one message was returned and redelivered");
     let counted = || {
         (
             world.count(&TERMINATED),
@@ -261,7 +261,11 @@ async fn nats_n16_a_malformed_header_in_a_stream_stops_nothing(version: Version)
     let mut payloads = BTreeSet::new();
     while let Some(message) = probe.try_next() {
         if message.payload == "odd" {
-            assert_eq!(message.meta.get("y"), Some("1"), "what can be read crosses");
+            assert_eq!(
+                message.meta.get("y"),
+                Some("1"),
+                "the valid headers are forwarded"
+            );
         }
         payloads.insert(message.payload);
     }

@@ -320,7 +320,9 @@ async fn nats_18_16_a_route_that_stands_still_holds_up_no_other(version: Version
         for _ in 0..200 {
             let answered = client.0.request("ask", "".into());
             let answered = timeout(Duration::from_secs(2), answered).await;
-            answered.expect("it is answered meanwhile").unwrap();
+            answered
+                .expect("requests are served during the flood")
+                .unwrap();
         }
     };
     tokio::join!(floods, asks);
@@ -346,7 +348,11 @@ async fn nats_s8_31_nothing_that_a_publisher_says_makes_it_a_peer(version: Versi
     let got = next(&probe).await;
     assert_eq!(got.peer, None);
     let names: Vec<_> = got.meta.iter().map(|(name, _)| name).collect();
-    assert_eq!(names, ["user-id", "nats.subject"], "a label, and no more");
+    assert_eq!(
+        names,
+        ["user-id", "nats.subject"],
+        "ordinary headers are forwarded"
+    );
     assert_eq!(world.count(&RESERVED_META_REMOVED), 2);
     world.stop().await;
 }

@@ -106,7 +106,10 @@ impl Client {
             if answer.is_some_and(|it| it.get("seq").is_some()) {
                 return;
             }
-            assert!(Instant::now() < until, "the stream takes nothing");
+            assert!(
+                Instant::now() < until,
+                "the stream did not acknowledge the message"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -127,7 +127,7 @@ impl TableChecker<'_> {
         self.encryption(options);
 
         if let Some(curve) = &options.curve {
-            self.require("curve.server_key", "the public key of the other side");
+            self.require("curve.server_key", "the public key of the server");
             let server_key = curve.server_key.as_ref();
             if let Some(text) = server_key.filter(|text| parse_key(text).is_none()) {
                 report!(self.out, error "E046" at self.section.value("curve.server_key"),

@@ -228,23 +228,20 @@ mod tests {
         assert_eq!(
             subscriptions.add(1, &prefix("eu.")),
             Ok(false),
-            "a repetition"
+            "duplicate subscription"
         );
         assert_eq!(subscriptions.add(2, &prefix("eu.")), Ok(false));
         assert_eq!(
             subscriptions.add(2, &prefix("eu.d")),
             Ok(false),
-            "served by the same"
+            "covered by the same filter"
         );
         assert_eq!(
             (asked(&subscriptions), subscriptions.total()),
             (vec!["eu.#".into()], 3)
         );
         assert!(!subscriptions.remove(1, &prefix("eu.")));
-        assert!(
-            !subscriptions.remove(1, &prefix("eu.")),
-            "there is none any more"
-        );
+        assert!(!subscriptions.remove(1, &prefix("eu.")), "already removed");
         assert!(subscriptions.remove_all(2));
         assert_eq!(
             (asked(&subscriptions), subscriptions.total()),

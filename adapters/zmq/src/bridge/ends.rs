@@ -52,7 +52,7 @@ pub(super) fn source<R: SocketRole>(
     }
     let mut losses = vec![no_acks_loss()];
     if pattern.has_requests() && source.on_error == OnError::Silent {
-        let detail = "a requester is not told that its request failed";
+        let detail = "a requester receives no reply when its request fails";
         losses.push(NamedLoss::new("L9", detail));
     }
     SourceCaps {

@@ -48,6 +48,6 @@ impl Client for Seen {
 
 impl fmt::Debug for Seen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Seen").field(&self.key).finish()
+        f.debug_tuple("PeerClient").field(&self.key).finish()
     }
 }

@@ -58,7 +58,8 @@ impl Sink {
         let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
         if size > limit {
             let socket = &self.socket;
-            let reason = format!("the payload has {size} bytes; socket {socket:?} takes {limit}");
+            let reason =
+                format!("the payload has {size} bytes; the limit of socket {socket:?} is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         let topic = match self.config.frames.has_topic() {

@@ -566,7 +566,7 @@ impl Station {
 
 impl fmt::Debug for Station {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Station")
+        f.debug_struct("SocketContext")
             .field("name", &self.config.name)
             .field("pattern", &self.config.pattern)
             .finish_non_exhaustive()
@@ -658,9 +658,9 @@ mod tests {
         };
         tokio::select! {
             biased;
-            () = watching => panic!("the socket is open"),
+            () = watching => panic!("`watch` returned although the socket is open"),
             () = leaving => {}
-            () = tokio::time::sleep(Duration::from_secs(10)) => panic!("still known"),
+            () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the peer was not removed"),
         }
         assert!(lock(&station.known).is_empty());
     }

@@ -496,7 +496,7 @@ mod tests {
             let question = Frames::many(vec![Bytes::new(), Bytes::from_static(b"question")]);
             core.deliver(key, &mut VecDeque::from([question])).unwrap();
             let Some(Received::Message(question)) = core.recv().unwrap() else {
-                panic!("{kind:?} hears the question");
+                panic!("{kind:?} did not receive the request");
             };
             core.send(question.frames).unwrap();
             assert!(core.has_pending(key.pipe), "{kind:?}");
@@ -548,7 +548,11 @@ mod tests {
             assert_eq!(waiting(&mut core, next), gets, "{name} {dials}");
             assert_eq!(core.counters.lost_on_disconnect, 2 - gets as u64);
             let reached = send(&mut core, "ann").is_ok();
-            assert_eq!(reached, name == "ann", "the old name is nobody's");
+            assert_eq!(
+                reached,
+                name == "ann",
+                "the old routing ID must be unreachable"
+            );
             assert_eq!(waiting(&mut core, next), usize::from(reached));
         }
     }

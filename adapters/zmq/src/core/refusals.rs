@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(
             refusals.note(source.clone(), "no", later),
             Duration::ZERO,
-            "forgiven"
+            "the count has reset"
         );
         assert_eq!(
             refusals.held(&source, Duration::from_secs(5), later),

@@ -155,10 +155,13 @@ mod tests {
         core.send(Frames::one(Bytes::from_static(b"question")))
             .unwrap();
         let loan = core.lend().unwrap();
-        assert_eq!(loan.frames.len(), 2, "the delimiter and the question");
+        assert_eq!(loan.frames.len(), 2, "the delimiter and the body");
         assert!(!woken(&mut core, key).await);
         core.push_control(key, Control::Command(Command::Pong(Bytes::new())));
-        assert!(!woken(&mut core, key).await, "nothing comes in between");
+        assert!(
+            !woken(&mut core, key).await,
+            "the driver must not interrupt a direct write"
+        );
         assert!(matches!(taken(&mut core, key).0, Take::Lent));
 
         core.repay(loan, true, Bytes::from_static(b"stion"));

@@ -32,7 +32,7 @@ pub(crate) enum Listener {
     Tcp(TcpListener),
     Unix {
         listener: UnixListener,
-        #[expect(dead_code, reason = "held so that the file goes with the listener")]
+        #[expect(dead_code, reason = "deletes the socket file on drop")]
         file: Option<SocketFile>,
     },
 }

@@ -393,7 +393,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            () = busy => panic!("nobody else had a turn"),
+            () = busy => panic!("the busy loop starved the other one"),
             () = other => {}
         }
     }

@@ -132,7 +132,7 @@ fn seal<C: AeadInPlace>(cipher: &C, nonce: &[u8; 24], plain: &[u8], out: &mut By
             out.put_slice(&text);
         }
         // The cipher's only limit is far above any frame; an empty box opens for nobody.
-        Err(_) => debug_assert!(false, "the cipher takes any length"),
+        Err(_) => debug_assert!(false, "the plaintext is within the cipher's size limit"),
     }
 }
 

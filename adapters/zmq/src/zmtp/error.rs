@@ -178,7 +178,7 @@ impl Violation {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProtocolCode(u32);
 
-#[expect(missing_docs, reason = "the names are the standard's and say it all")]
+#[expect(missing_docs, reason = "the constants mirror libzmq's names")]
 impl ProtocolCode {
     pub const UNSPECIFIED: Self = Self(0x1000_0000);
     pub const UNEXPECTED_COMMAND: Self = Self(0x1000_0001);

@@ -231,7 +231,7 @@ mod tests {
                 body: Bytes::copy_from_slice(body)
             }
         );
-        assert_eq!(&wire[..], [0xEE], "one octet extra stays");
+        assert_eq!(&wire[..], [0xEE], "the next byte stays in the buffer");
     }
 
     #[test]

@@ -127,11 +127,14 @@ pub fn curve_boxes(data: &[u8]) {
         match handshake.advance(&mut buffer) {
             Ok(Progress::NeedMore) | Err(_) => break,
             Ok(Progress::Done(_)) => {
-                assert!(!is_curve, "nobody without keys is admitted");
+                assert!(!is_curve, "a CURVE handshake succeeded without the keys");
                 break;
             }
             Ok(Progress::Admit) => {
-                assert!(!is_curve, "CURVE is judged before");
+                assert!(
+                    !is_curve,
+                    "CURVE checks the routing ID during authentication"
+                );
                 let admitted = handshake.admit();
                 drop(admitted);
                 break;

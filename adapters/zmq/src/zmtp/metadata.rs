@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(
             metadata.get("IDENTITY"),
             Some(&Bytes::new()),
-            "names have no case"
+            "names are case-insensitive"
         );
         let mut again = BytesMut::new();
         metadata.encode(&mut again);
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(
             decode(b"\x01a\0\0\0\x05ab"),
             Err(Violation::MalformedReady),
-            "value beyond"
+            "truncated value"
         );
         assert_eq!(
             decode(b"\x01a\0\0\0\x01b!"),

@@ -86,8 +86,14 @@ async fn zmq_17_4_a_curve_key_is_the_principal() {
         session.principal.as_ref().unwrap().as_str(),
         spelled(&keys[0].1)
     );
-    assert!(!is_let_in(&world, as_client(1)).await, "no grant names it");
-    assert!(!is_let_in(&world, as_client(2)).await, "not on the list");
+    assert!(
+        !is_let_in(&world, as_client(1)).await,
+        "no ACL rule matches the key"
+    );
+    assert!(
+        !is_let_in(&world, as_client(2)).await,
+        "the key is not in the allow list"
+    );
     for cause in [RefusedCause::NotAuthorized, RefusedCause::NotAuthenticated] {
         assert_eq!(
             world.metrics.refused(RefusedOp::Connect, cause).get(),

@@ -112,7 +112,10 @@ fn zmq_s8_35_a_second_claim_is_logged_with_both_addresses() {
             first.connect(&world.endpoint).unwrap();
             soon(first.wait_for_peers(1)).await.unwrap();
             second.connect(&world.endpoint).unwrap();
-            eventually("told", || world.metrics.duplicate_ids.get() > 0).await;
+            eventually("the duplicate is counted", || {
+                world.metrics.duplicate_ids.get() > 0
+            })
+            .await;
         });
     });
     let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();

@@ -1,6 +1,6 @@
 //! The bridge over a fabric in memory, with this library's own sockets and raw peers as the foreign side. [zmq 17]
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod doors;
 mod identity;

@@ -36,7 +36,7 @@ async fn zmq_17_2_b1_each_route_gets_what_begins_with_its_prefixes() {
             .await
             .unwrap();
     }
-    eventually("the route hears that somebody is there", || {
+    eventually("the route is connected", || {
         fabric.state_of("ticks") == Some(ConnectionState::Connected)
     })
     .await;
@@ -157,7 +157,10 @@ async fn zmq_17_4_b1_subscriptions_follow_demand() {
         fabric.set_wanted("feed", wanted);
         tokio::time::sleep(std::time::Duration::from_secs(seconds)).await;
         let now = world.metrics.subscriptions.get();
-        assert_eq!(now, subscriptions, "wanted: {wanted}, after {seconds} s");
+        assert_eq!(
+            now, subscriptions,
+            "subscribers: {wanted}, after {seconds} s"
+        );
     }
 }
 

@@ -46,7 +46,7 @@ async fn zmq_17_4_b3_a_full_route_makes_pushers_wait_and_loses_nothing() {
         .is_ok()
     {
         sent += 1;
-        assert!(sent < 1000, "nothing holds the pusher");
+        assert!(sent < 1000, "the sender was never blocked");
     }
     assert_eq!(probe.seen(), 0);
     probe.resume();
@@ -176,7 +176,7 @@ async fn zmq_17_4_b4_work_waits_for_workers_and_goes_round() {
         .sinks
         .push(egress("out", Pattern::Pull, FrameLayout::Single));
     let world = World::start(config, &fabric).await;
-    eventually("nobody is there", || {
+    eventually("the route has no peer", || {
         matches!(
             fabric.state_of("out"),
             Some(ConnectionState::Reconnecting(_))

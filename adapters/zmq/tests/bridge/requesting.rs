@@ -123,7 +123,10 @@ async fn zmq_8_6_s8_34_a_rogue_with_the_same_id_gets_nothing() {
     // While the victim is there, the rogue is kept out, and says so in vain again and again.
     let rogue = named();
     rogue.connect(&world.endpoint).unwrap();
-    eventually("turned away", || world.metrics.duplicate_ids.get() >= 2).await;
+    eventually("the impostor is rejected", || {
+        world.metrics.duplicate_ids.get() >= 2
+    })
+    .await;
     assert_eq!(world.metrics.peers.get(), 1);
     probe.release(1);
     assert_eq!(soon(victim.recv()).await.unwrap().frames()[1], "secret");
@@ -142,7 +145,7 @@ async fn zmq_8_6_s8_34_a_rogue_with_the_same_id_gets_nothing() {
     probe.release_all();
     rogue.send(Message::multipart(["", "mine"])).await.unwrap();
     let answer = soon(rogue.recv()).await.unwrap();
-    assert_eq!(answer.frames()[1], "secret", "to its own question");
+    assert_eq!(answer.frames()[1], "secret", "the reply to its own request");
     assert!(rogue.try_recv().is_err());
 }
 
@@ -187,11 +190,11 @@ async fn zmq_17_4_b5_a_greedy_dealer_waits_and_others_do_not() {
     for _ in 0..20 {
         greedy.send(Message::multipart(["", "q"])).await.unwrap();
     }
-    eventually("its share", || probe.held() == 4).await;
+    eventually("the per-peer limit is reached", || probe.held() == 4).await;
     let modest = DealerSocket::new(&Context::new()).unwrap();
     modest.connect(&world.endpoint).unwrap();
     modest.send(Message::multipart(["", "q"])).await.unwrap();
-    eventually("not held up", || probe.held() == 5).await;
+    eventually("the other peer is served", || probe.held() == 5).await;
     assert_eq!(world.metrics.pending.get(), 5);
     probe.release_all();
     soon(modest.recv()).await.unwrap();
@@ -232,7 +235,7 @@ async fn zmq_17_2_b6_answers_find_their_questions() {
     }
     for (settled, wanted) in [(second, "re 2"), (first, "re 1")] {
         let Outcome::Reply(reply) = soon(settled).await else {
-            panic!("an answer");
+            panic!("expected a reply");
         };
         assert_eq!(reply.payload, wanted);
     }
@@ -297,7 +300,7 @@ async fn zmq_17_3_l12_a_stop_waits_for_answers() {
     eventually("asked", || probe.held() == 1).await;
     let mut stopping = JoinSet::new();
     stopping.spawn(world.stop());
-    eventually("nobody new", || {
+    eventually("the listener is closed", || {
         std::net::TcpStream::connect(&endpoint[6..]).is_err()
     })
     .await;

@@ -42,7 +42,7 @@ async fn zmq_s17_32_a_subscription_holds_at_once() {
     assert_eq!(
         fabric.wants_of("out"),
         Some(Vec::new()),
-        "nobody wants anything yet"
+        "no filters are requested yet"
     );
     let nobody = source.push(envelope("eu.de", b"0"));
     assert_eq!(
@@ -53,7 +53,7 @@ async fn zmq_s17_32_a_subscription_holds_at_once() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("eu.").unwrap();
     subscriber.connect(&world.endpoint).unwrap();
-    eventually("asked of weida", || {
+    eventually("the filter is requested", || {
         fabric.wants_of("out") == Some(vec!["eu.#".to_owned()])
     })
     .await;
@@ -74,7 +74,7 @@ async fn zmq_s17_32_a_subscription_holds_at_once() {
         ["eu.*", "1"]
     );
     drop(subscriber);
-    eventually("given up with the last subscriber", || {
+    eventually("the filter is released", || {
         fabric.wants_of("out") == Some(Vec::new())
     })
     .await;
@@ -138,7 +138,11 @@ async fn zmq_s17_33_what_weida_cannot_serve_is_refused_with_a_reason() {
         let at = said.windows(6).position(|it| it == b"\x05ERROR").unwrap();
         String::from_utf8(said[at + 7..].to_vec()).unwrap()
     };
-    assert_eq!(heard(&["us."]).await, "bad prefix", "no route writes that");
+    assert_eq!(
+        heard(&["us."]).await,
+        "bad prefix",
+        "no route has such topics"
+    );
     assert_eq!(
         heard(&["eu.d"]).await,
         "bad prefix",
@@ -158,7 +162,7 @@ async fn zmq_s17_33_what_weida_cannot_serve_is_refused_with_a_reason() {
             "{reason:?}"
         );
     }
-    eventually("nothing is left of them", || {
+    eventually("all subscriptions are removed", || {
         world.metrics.subscriptions.get() == 0
     })
     .await;
@@ -229,7 +233,7 @@ async fn zmq_17_2_b2_a_slow_subscriber_costs_only_its_own_copies() {
             break;
         }
     }
-    assert!(lost, "a queue of 4 messages takes 50 MiB");
+    assert!(lost, "no message was dropped");
     let quick = SubSocket::new(&Context::new()).unwrap();
     quick.subscribe("").unwrap();
     quick.connect(&world.endpoint).unwrap();
@@ -279,7 +283,10 @@ async fn queue_source_waits_for_a_subscriber_at_its_high_water_mark() {
     }
     let counters = fabric.counters("out");
     assert_eq!(counters.dropped.total(), 0);
-    assert!(counters.retries(RetryCause::Refused) > 0, "it had to wait");
+    assert!(
+        counters.retries(RetryCause::Refused) > 0,
+        "expected a retry"
+    );
 }
 
 #[tokio::test]

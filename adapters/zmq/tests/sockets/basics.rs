@@ -64,7 +64,7 @@ async fn zmq_7_req_and_rep_over_every_transport() {
             assert_eq!(
                 request.frames().len(),
                 3,
-                "an empty frame in the body is body"
+                "an empty frame in the body is preserved"
             );
             assert_eq!(rep.recv().await, Err(Error::State));
             rep.send(request).await.unwrap();
@@ -126,7 +126,7 @@ async fn zmq_6_subscriptions_filter_at_the_publisher() {
         assert_eq!(
             soon(sub.recv()).await.unwrap().first(),
             "a2",
-            "one of two is left"
+            "one reference remains"
         );
         assert_eq!(sub.unsubscribe("a"), Ok(true));
         assert_eq!(sub.unsubscribe("a"), Ok(false));
@@ -134,7 +134,7 @@ async fn zmq_6_subscriptions_filter_at_the_publisher() {
         assert_eq!(
             sub.counters().dropped_unwanted,
             0,
-            "nothing was filtered only here"
+            "the publisher did the filtering"
         );
     }
 }
@@ -220,7 +220,7 @@ async fn zmq_6_3_xpub_sees_the_first_subscriber_and_the_last_leaver() {
     assert_eq!(
         xpub.try_recv().unwrap_err(),
         Error::Again,
-        "the second one is no news"
+        "a second subscriber raises no event"
     );
     first.close(None).await;
     eventually(|| xpub.peers().len() == 1).await;
@@ -262,7 +262,10 @@ async fn zmq_6_3_manual_mode_applies_what_the_application_says() {
     options.xpub_manual = true;
     let mut xpub = XPubSocket::with_options(&context, options).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
-    assert!(xpub.subscribe("x").is_err(), "nobody has asked yet");
+    assert!(
+        xpub.subscribe("x").is_err(),
+        "there was no subscription event yet"
+    );
     let sub = SubSocket::new(&context).unwrap();
     sub.connect(&endpoint).unwrap();
     sub.subscribe("A").unwrap();

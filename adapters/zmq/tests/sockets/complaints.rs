@@ -187,9 +187,9 @@ async fn zmq_19_28_a_reset_leaves_one_gap_and_no_double() {
     drop(raw);
     let mut raw = accept().await;
     let first = number(raw.frame().await);
-    assert!(first >= 10, "nothing twice");
+    assert!(first >= 10, "a message was duplicated");
     for expected in first + 1..total {
-        assert_eq!(number(raw.frame().await), expected, "one gap");
+        assert_eq!(number(raw.frame().await), expected, "there is a second gap");
     }
     let counters = push.counters();
     assert!(
@@ -264,7 +264,7 @@ async fn zmq_19_29_resets_at_any_time_end_nobody_else() {
         );
         strangers = round + 1;
     }
-    println!("{strangers} strangers came and went");
+    println!("ran {strangers} rounds");
 }
 
 /// pyzmq#1203, #1085: four senders at full speed, and the receiver is woken to the last message.
@@ -317,7 +317,7 @@ async fn zmq_19_35_pair_inproc_marks_timeouts_linger_and_disconnect() {
     while b.send(sent.to_string()).await.is_ok() {
         sent += 1;
     }
-    assert_eq!(sent, 2, "one here, one there");
+    assert_eq!(sent, 2, "each socket queues one message");
     b.disconnect(&endpoint).unwrap();
     for number in 0..sent {
         assert_eq!(
@@ -402,8 +402,8 @@ async fn zmq_19_20_a_limit_holds_on_every_transport() {
             assert!(violation.detail.contains("too large"), "{endpoint}");
             event(&mut left, EventKind::Disconnected).await;
         }
-        push.send("goes on").await.unwrap();
-        assert_eq!(soon(pull.recv()).await.unwrap().first(), "goes on");
+        push.send("next").await.unwrap();
+        assert_eq!(soon(pull.recv()).await.unwrap().first(), "next");
     }
 }
 
@@ -424,6 +424,6 @@ async fn zmq_19_20_what_was_queued_for_a_smaller_peer_is_lost_and_counted() {
     assert_eq!(soon(pull.recv()).await.unwrap().size_bytes(), 10);
     event(&mut monitor, EventKind::PeerViolation).await;
     eventually(|| push.counters().lost_in_flight == 1).await;
-    push.send("goes on").await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "goes on");
+    push.send("next").await.unwrap();
+    assert_eq!(soon(pull.recv()).await.unwrap().first(), "next");
 }

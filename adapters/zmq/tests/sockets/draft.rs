@@ -89,7 +89,10 @@ async fn zmq_2_3_groups_on_the_wire() {
     assert_eq!(raw.frame().await, (1, b"A".to_vec()));
     assert_eq!(raw.frame().await, (0, b"body".to_vec()));
     raw.send(b"\x04\x07\x05LEAVEA\x04\x0a\x09SUBSCRIBE").await;
-    assert!(raw.rest().await.is_empty(), "a RADIO knows no prefixes");
+    assert!(
+        raw.rest().await.is_empty(),
+        "RADIO must close the connection on SUBSCRIBE"
+    );
 
     let dish = DishSocket::new(&context).unwrap();
     dish.join("B").unwrap();

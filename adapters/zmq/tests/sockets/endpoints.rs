@@ -276,7 +276,7 @@ async fn zmq_10_1_a_silent_host_is_given_up_and_tried_again() {
         tokio::time::timeout(limit, tokio::net::TcpStream::connect(address)).await
     {
         queue.push(queued.unwrap());
-        assert!(queue.len() < 100, "its queue has an end");
+        assert!(queue.len() < 100, "the accept queue never filled");
     }
     let context = Context::new();
     let push = PushSocket::with_options(&context, with(|o| o.connect_timeout = limit)).unwrap();

@@ -81,7 +81,11 @@ async fn zmq_12_the_monitor_speaks_the_encoding_of_libzmq() {
     assert_eq!(next().await, (0x0008, 0, endpoint.to_string()));
     assert_eq!(next().await, (0x0020, 0, endpoint.to_string()));
     drop(pull);
-    assert_eq!(next().await.0, 0x0400, "always the last one");
+    assert_eq!(
+        next().await.0,
+        0x0400,
+        "MonitorStopped is sent regardless of the mask"
+    );
     drop(raw);
     eventually(|| context.sockets() == 1).await;
 }

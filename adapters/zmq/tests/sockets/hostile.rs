@@ -278,7 +278,7 @@ async fn zmq_15_a_curve_hello_of_the_wrong_size_closes_without_a_word() {
         let mut raw = Raw::silent(endpoint.as_str()).await;
         raw.send(&[&greeting(b"CURVE", 0)[..], &octets].concat())
             .await;
-        assert_eq!(raw.rest().await.len(), 64, "only our greeting");
+        assert_eq!(raw.rest().await.len(), 64, "only the greeting is sent");
         let failed = event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
         assert_eq!(failed.value, code, "{}", failed.detail);
     }

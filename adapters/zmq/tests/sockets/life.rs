@@ -77,7 +77,7 @@ async fn zmq_10_4_an_error_in_the_handshake_stops_the_dialling() {
     let is_failed = |state: &EndpointState| matches!(state, EndpointState::Failed { reason } if reason.contains("no"));
     eventually(|| is_failed(&push.endpoints()[0].state)).await;
     let again = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await;
-    assert!(again.is_err(), "no second try");
+    assert!(again.is_err(), "the socket reconnected");
 }
 
 #[tokio::test]
@@ -98,7 +98,10 @@ async fn zmq_10_5_and_zmq_19_24_a_silent_peer_is_found_and_named() {
     assert_eq!(raw.frame().await.0, 4);
     let lost = event(&mut monitor, EventKind::Disconnected).await;
     assert_eq!(lost.detail, "heartbeat timeout");
-    assert!(lost.peer.is_some(), "libzmq#2306: says which peer");
+    assert!(
+        lost.peer.is_some(),
+        "the event must name the peer (libzmq#2306)"
+    );
     assert!(start.elapsed() >= Duration::from_millis(150));
     assert!(raw.rest().await.is_empty());
 }
@@ -118,7 +121,11 @@ async fn zmq_19_5_a_peer_that_announces_its_silence_is_held_to_it() {
     assert_eq!(hasty.frame().await, (4, b"\x04PONGab".to_vec()));
     let lost = event(&mut monitor, EventKind::Disconnected).await;
     assert_eq!(lost.detail, "heartbeat TTL expired");
-    assert_eq!(pull.peers().len(), 1, "70 s are not over");
+    assert_eq!(
+        pull.peers().len(),
+        1,
+        "the peer with a TTL of 70 s stays connected"
+    );
 }
 
 #[tokio::test]
@@ -236,7 +243,11 @@ async fn zmq_10_8_disconnect_and_unbind_leave_what_they_should() {
     soon(pull.wait_for_peers(1)).await.unwrap();
     pull.unbind(&endpoint).unwrap();
     push.send("c").await.unwrap();
-    assert_eq!(soon(pull.recv()).await.unwrap().first(), "c", "peers stay");
+    assert_eq!(
+        soon(pull.recv()).await.unwrap().first(),
+        "c",
+        "existing connections stay open"
+    );
     eventually(|| {
         std::net::TcpStream::connect(endpoint.as_str().trim_start_matches("tcp://")).is_err()
     })

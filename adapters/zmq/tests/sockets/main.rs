@@ -1,6 +1,6 @@
 //! Sockets of this library against each other, over real loopback and in one process, and against a raw peer.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod admission;
 mod basics;

@@ -167,7 +167,7 @@ async fn zmq_20_proxy_steerable_obeys_a_socket() {
             .map(|frame| u64::from_ne_bytes(frame[..].try_into().unwrap()))
             .collect();
         assert_eq!(numbers, [1, 5, 0, 0, 0, 0, 1, 5]);
-        assert!(pull.try_recv().is_err(), "held back");
+        assert!(pull.try_recv().is_err(), "the proxy is paused");
         assert_eq!(say("nonsense").await.frames(), [""]);
         assert_eq!(say("RESUME").await.frames(), [""]);
         assert_eq!(soon(pull.recv()).await.unwrap().first(), "678");

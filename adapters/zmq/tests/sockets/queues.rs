@@ -79,7 +79,7 @@ async fn zmq_9_a_slow_pull_stops_its_push_and_loses_nothing() {
             .is_ok()
         {
             sent += 1;
-            assert!(sent < 100_000, "never stops");
+            assert!(sent < 100_000, "the sender was never blocked");
         }
         assert!(sent >= 20, "{transport}: {sent}");
         for number in 0..sent {
@@ -147,7 +147,10 @@ async fn a_queue_full_of_large_messages_has_room_when_half_of_it_was_taken() {
         taken += usize::from(push.try_send(vec![0; 100_000]).is_ok());
         tokio::task::yield_now().await;
     }
-    assert_eq!(taken, 11, "ten there and one here");
+    assert_eq!(
+        taken, 11,
+        "ten in the receive queue and one in the send queue"
+    );
     for _ in 0..6 {
         soon(pull.recv()).await.unwrap();
     }
@@ -195,7 +198,7 @@ async fn zmq_19_14_nodrop_gives_back_and_keeps_no_matches() {
     assert_eq!(
         a.try_recv(),
         Err(Error::Again),
-        "nothing of the failed sends"
+        "failed sends deliver nothing"
     );
     assert_eq!(xpub.counters().dropped_hwm, 0);
 }

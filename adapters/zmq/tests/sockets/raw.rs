@@ -170,7 +170,7 @@ async fn zmq_15_traffic_that_closes_with_a_violation() {
         let mut bench = bench(&context);
         let mut raw = Raw::connect(&bench.endpoint, "PUSH").await;
         raw.send(octets).await;
-        assert!(raw.rest().await.is_empty(), "{case}: nothing is answered");
+        assert!(raw.rest().await.is_empty(), "{case}: expected no reply");
         let event = event(&mut bench.monitor, EventKind::PeerViolation).await;
         assert!(event.peer.is_some(), "{case}");
         assert!(bench.pull.try_recv().is_err(), "{case}");
@@ -382,7 +382,11 @@ async fn zmq_19_13_manual_subscriptions_go_with_their_peer() {
             soon(xpub.recv()).await.unwrap();
         }
     }
-    assert_eq!(xpub.topics_count(), 3, "nothing is taken back unasked");
+    assert_eq!(
+        xpub.topics_count(),
+        3,
+        "manual subscriptions are not removed automatically"
+    );
     raw.stream.set_zero_linger().unwrap();
     drop(raw);
     let event = soon(xpub.recv()).await.unwrap();
@@ -392,7 +396,7 @@ async fn zmq_19_13_manual_subscriptions_go_with_their_peer() {
     );
     assert!(
         xpub.try_recv().is_err(),
-        "one for each that was not taken back"
+        "only the uncancelled subscription raises an event"
     );
     assert_eq!(xpub.topics_count(), 0);
 }

@@ -22,7 +22,7 @@ async fn subscription(xpub: &mut XPubSocket) -> (bytes::Bytes, weida_zmq::EventT
 async fn zmq_14_a_raw_subscriber_gets_exactly_error_and_the_end() {
     let context = Context::new();
     let mut xpub = XPubSocket::new(&context).unwrap();
-    assert_eq!(xpub.refuse("nobody yet"), Err(RefuseError::NoPeer));
+    assert_eq!(xpub.refuse("too early"), Err(RefuseError::NoPeer));
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let mut monitor = xpub.monitor(u32::MAX);
 
@@ -35,7 +35,7 @@ async fn zmq_14_a_raw_subscriber_gets_exactly_error_and_the_end() {
     raw.send(b"\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEB")
         .await;
     let (prefix, _) = subscription(&mut xpub).await;
-    assert_eq!(prefix, "B", "A is no news");
+    assert_eq!(prefix, "B", "a second subscriber to A raises no event");
     assert_eq!(xpub.refuse("not\nallowed"), Ok(RefuseOutcome::Refused));
     // Right after: must reach the neighbour and never the refused one.
     xpub.send("A after").await.unwrap();
@@ -50,7 +50,7 @@ async fn zmq_14_a_raw_subscriber_gets_exactly_error_and_the_end() {
     assert_eq!(
         xpub.refuse("again"),
         Err(RefuseError::NoPeer),
-        "never falls through to another"
+        "another peer must not be refused instead"
     );
     let event = xpub.try_recv().unwrap();
     assert!(matches!(event, XPubEvent::Unsubscribe { prefix, .. } if prefix == "B"));
@@ -91,7 +91,7 @@ async fn zmq_14_our_own_subscriber_stops_and_shows_the_reason() {
         assert_eq!(
             xpub.try_recv().unwrap_err(),
             Error::Again,
-            "it does not come back"
+            "the subscriber must not reconnect"
         );
     }
 }
@@ -163,7 +163,7 @@ async fn zmq_14_loop_guard_holds_the_third_refusal_for_a_second() {
         assert_eq!(
             raw.frame().await,
             (4, b"\x05ERROR\x02no".to_vec()),
-            "told at once"
+            "ERROR is sent without delay"
         );
         raw.rest().await;
         times.push(start.elapsed());

@@ -231,7 +231,7 @@ async fn zmq_16_messages_of_peers_that_left_are_bounded() {
         eventually(|| pull.peers().is_empty()).await;
     }
     let mut fourth = Raw::silent(endpoint.as_str()).await;
-    assert!(fourth.rest().await.is_empty(), "no place");
+    assert!(fourth.rest().await.is_empty(), "the connection is rejected");
     assert_eq!(soon(pull.recv()).await.unwrap().first(), "x");
     let mut fifth = Raw::connect(endpoint.as_str(), "PUSH").await;
     fifth.send(b"\x00\x01y").await;

@@ -11,7 +11,7 @@ pub(crate) const SOON: Duration = Duration::from_secs(10);
 
 /// Panics when it takes too long.
 pub(crate) async fn soon<T>(wait: impl Future<Output = T>) -> T {
-    timeout(SOON, wait).await.expect("in time")
+    timeout(SOON, wait).await.expect("timed out")
 }
 
 /// Waits until it holds.

@@ -70,7 +70,7 @@ pub(crate) async fn fan_out(length: Length, body_bytes: usize, width: usize) -> 
             Duration::from_secs(10)
         )
         .await,
-        "every subscription stands"
+        "timed out waiting for the subscriptions"
     );
     let mut publishing = Some(Publishing {
         publisher,

@@ -54,7 +54,7 @@ async fn a_closed_loop_finds_the_rate_of_the_target() {
     assert_eq!(
         (asked.len(), distinct.len()),
         (412, 412),
-        "warm-up is done, numbered apart and not counted"
+        "warm-up operations have distinct numbers and are not counted"
     );
     assert!(asked.iter().all(|(_, bytes)| *bytes == 9));
 }

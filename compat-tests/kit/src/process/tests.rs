@@ -46,7 +46,7 @@ async fn a_process_that_ignores_sigterm_is_killed() {
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
     assert!(
         begun.elapsed() >= Duration::from_millis(150),
-        "it had its grace"
+        "the grace period was cut short"
     );
     assert!(transcript.find(|entry| entry.frame == "SIGTERM").is_some());
 }

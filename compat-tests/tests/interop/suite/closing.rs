@@ -112,10 +112,10 @@ async fn a_disconnected_peer_hears_of_it_and_may_return() {
     soon("send", pusher.send(b"1")).await.unwrap();
     drop(soon("arrival", puller.recv()).await.unwrap());
     assert_eq!(server.binding.disconnect(key), 1);
-    soon("the redial", async {
+    soon("reconnect", async {
         let mut lost = false;
         loop {
-            match events.recv().await.expect("the endpoint lives") {
+            match events.recv().await.expect("the endpoint is alive") {
                 client::PeerEvent::Lost { .. } => lost = true,
                 client::PeerEvent::Connected { .. } if lost => break,
                 _ => {}

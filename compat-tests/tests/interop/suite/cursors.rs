@@ -110,7 +110,10 @@ async fn progress_of_sixteen_levels_ends_with_the_last_word_of_each() {
     while let Some(set) = soon("a change", cursors.changed()).await {
         let now: Vec<_> = set.iter().collect();
         for (level, offset) in &before {
-            assert!(set.offset(*level) >= Some(*offset), "{level:?} went back");
+            assert!(
+                set.offset(*level) >= Some(*offset),
+                "the offset of {level:?} decreased"
+            );
         }
         before = now;
     }

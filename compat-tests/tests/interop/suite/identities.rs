@@ -69,7 +69,7 @@ async fn wire_30_12_a_trusted_pin_admits_its_key_alone() {
     let dial = async |identity: client::Identity| {
         let pusher = client
             .pusher(client::ClientTls::new(client::Trust::by_address()).with_identity(identity));
-        soon("the verdict", pusher.connect(&server.url("/jobs"))).await
+        soon("connect", pusher.connect(&server.url("/jobs"))).await
     };
     dial(known).await.unwrap();
     assert!(dial(client::Identity::generate().unwrap()).await.is_err());
@@ -83,7 +83,7 @@ async fn wire_30_13_a_wrong_pin_is_untrusted_with_the_presented_key() {
     let other = client::Identity::generate().unwrap().fingerprint().unwrap();
     let pusher = client.pusher(client::Trust::by_address());
     let url = format!("weida://{other}@{}/jobs", server.binding.local_addr());
-    match soon("the verdict", pusher.connect(&url)).await {
+    match soon("connect", pusher.connect(&url)).await {
         Err(client::Error::Untrusted(presented)) => {
             assert_eq!(presented.to_string(), server.fingerprint)
         }
@@ -108,7 +108,7 @@ async fn an_anchor_accepts_its_name_and_no_other() {
     let dial = async |host: &str| {
         let pusher = client.pusher(client::Trust::anchor(pem.clone()));
         soon(
-            "the verdict",
+            "connect",
             pusher.connect(&format!("weida://{host}:{port}/jobs")),
         )
         .await

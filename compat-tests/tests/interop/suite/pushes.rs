@@ -24,7 +24,7 @@ async fn wire_30_6_pushes_arrive_with_their_labels() {
         assert_eq!(transfer.meta().content_type.as_deref(), Some("t/x"));
         assert!(
             transfer.meta().peer.is_none(),
-            "an anonymous dialler is nobody"
+            "an anonymous client has no identity"
         );
         assert!(soon("body", transfer.collect(len + 1)).await.unwrap() == pattern(len));
     }

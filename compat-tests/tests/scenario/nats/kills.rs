@@ -159,14 +159,14 @@ async fn nats_19_n05_nats_19_n06_nats_19_n07_kills_lose_and_double_nothing() {
     other.keeps("OUT", u64::from(messages)).await;
     let twice = peer.seen().values().filter(|times| **times > 1).count();
     let in_hand = (2 * KILLS * 256) as usize;
-    assert!(twice <= in_hand, "{twice} came twice");
+    assert!(twice <= in_hand, "{twice} duplicates");
     let unacked = r#"weida_gateway_broker_in_flight{broker="n"}"#;
     assert_eq!(running.metric(unacked).await, Some(0.0));
     running.law_holds().await;
     report(
         "NATS: numbered messages each way, server and gateway killed five times each",
         &format!(
-            "{messages}: none missing, {twice} came twice to the weida peer, none to the stream"
+            "{messages}: none missing, {twice} duplicates at the weida peer, none in the stream"
         ),
     );
 }

@@ -75,7 +75,7 @@ to = {{ weida = "{next}/jobs", pattern = "push" }}
 name = "tele"
 from = {{ broker = "n", subject = "tele.>" }}
 to = {{ weida = "{next}/tele", pattern = "push" }}
-ack_on = "accepted"  # without it weida promises no order (W019)
+ack_on = "accepted"  # without it weida does not guarantee order (W019)
 delivery = "at-most-once"
 overflow = "drop-newest"
 ordering = "per-key"

@@ -80,6 +80,9 @@ bind = "127.0.0.1:{admin}"
     let connects = gateway.metric(connects).await;
     println!("all of {MESSAGES} over {connects:?} connections");
     // One that is begun and ended within moments may not come to a connection.
-    assert!(connects > Some(1.0), "they are counted on: {connects:?}");
+    assert!(
+        connects > Some(1.0),
+        "the counter survives reloads: {connects:?}"
+    );
     gateway.law_holds().await;
 }

@@ -107,18 +107,18 @@ async fn amqp_scenario_3_amqp_a02_kills_on_both_sides_lose_nothing() {
     let client = world.rabbit.client().await;
     assert!(client.is_settled("in").await);
     gateway.process.stop(PATIENCE).await.unwrap();
-    assert!(client.is_settled("in").await, "nothing came back");
+    assert!(client.is_settled("in").await, "no message was requeued");
 
     let read = world.peer.order().len() - messages;
     let pushed = doubled(&client, "down", messages).await;
     let sent = doubled(&client, "up", messages).await;
     let said = format!(
-        "{messages} each: none missing; came twice: {read} out of a queue, {pushed} from weida, {sent} from the 1.0 client"
+        "{messages} each: none missing; duplicates: {read} from a queue, {pushed} from weida, {sent} from the 1.0 client"
     );
     assert!(read <= deaths * PREFETCH + forgotten, "{said}");
     assert!(pushed.max(sent) <= deaths * WINDOW, "{said}");
     let what = format!(
-        "AMQP: numbered messages on three ways, gateway killed {kills} times and broker {crashes}"
+        "AMQP: numbered messages on three routes, gateway killed {kills} times and broker {crashes}"
     );
     report(&what, &said);
 }

@@ -178,7 +178,10 @@ delivery = "at-most-once"
         let until = Instant::now() + PATIENCE;
         let arrives = async || tokio::time::timeout(SOON, subscriber.recv()).await.is_ok();
         while !arrives().await {
-            assert!(Instant::now() < until, "the two sides find each other");
+            assert!(
+                Instant::now() < until,
+                "timed out waiting for the subscription"
+            );
             let first = json!({ "frames": [["t.warm", "0"]] });
             joined.socket.step(&first).await;
         }
@@ -220,7 +223,10 @@ delivery = "at-most-once"
         let one = json!({ "receive": 1 });
         let until = Instant::now() + PATIENCE;
         while joined.socket.try_step(&one).await.is_err() {
-            assert!(Instant::now() < until, "the two sides find each other");
+            assert!(
+                Instant::now() < until,
+                "timed out waiting for the subscription"
+            );
             publisher.publish("t.0", "0").unwrap();
         }
         while joined.socket.try_step(&one).await.is_ok() {}

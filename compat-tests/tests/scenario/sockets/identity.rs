@@ -78,7 +78,9 @@ labels = true
     let asked = tokio::time::timeout(PATIENCE, replier.accept()).await;
     let mut asked = asked.expect("the request arrives").unwrap();
     let seen = asked.body().meta().peer.and_then(|it| it.key());
-    let seen = seen.expect("the gateway proves its key").to_string();
+    let seen = seen
+        .expect("the gateway authenticates with its key")
+        .to_string();
     assert_eq!(seen, gateway.fingerprint);
     assert_ne!(seen, claimed.to_string());
 }

@@ -45,7 +45,7 @@ async fn zmq_17_6_s17_31_a_subscription_is_refused_with_its_reason() {
             }
         };
         let heard = tokio::time::timeout(PATIENCE, heard).await;
-        let heard = heard.expect("the refusal is heard");
+        let heard = heard.expect("the rejection is reported");
         assert!(heard.contains(reason), "{prefix}: {heard}");
         let series = format!(
             r#"weida_gateway_zmq_refused_peers_total{{listener="quotes",reason="{reason}"}}"#
@@ -104,7 +104,7 @@ delivery = "at-most-once"
         counted.unwrap_or_else(|_| panic!("{frames} is not counted as {cause}"));
     }
     let said = gateway.process.line("frame count does not match", PATIENCE);
-    let said = said.await.expect("the log says why every message is lost");
+    let said = said.await.expect("the log has the reason");
     assert!(said.contains("a topic and a payload"), "{said}");
     gateway.law_holds().await;
 }
@@ -200,7 +200,7 @@ delivery = "at-most-once"
     let stolen = rogue.end().await;
     assert!(stolen.is_err(), "{stolen:?}");
     let logged = gateway.process.line("duplicate routing id", PATIENCE).await;
-    let logged = logged.expect("both claims are logged");
+    let logged = logged.expect("both addresses are logged");
     assert!(logged.matches("127.0.0.1:").count() >= 2, "{logged}");
     gateway.law_holds().await;
 }
@@ -261,5 +261,5 @@ delivery = "at-most-once"
         }
     };
     let crossed = tokio::time::timeout(PATIENCE, crossed).await;
-    crossed.expect("a reading crosses both gateways");
+    crossed.expect("a reading passes both gateways");
 }

@@ -225,7 +225,7 @@ async fn everybody_is_killed_once(pattern: &'static str) {
 
     world.socket.process.kill().unwrap();
     world.socket = socket(pattern, world.zmq_port).await;
-    world.recovers("libzmq's end").await;
+    world.recovers("killing libzmq").await;
 
     // Whoever sends or asks by a command is a new process each time.
     if let Some(mut peer) = world.peer.take() {
@@ -234,12 +234,12 @@ async fn everybody_is_killed_once(pattern: &'static str) {
             Some(role) => serve(&world.folder, role, &world.served).await.0,
             None => world.subscribe().await,
         });
-        world.recovers("weida's end").await;
+        world.recovers("killing the weida peer").await;
     }
 
     world.gateway.process.kill().unwrap();
     world.gateway = Gateway::run_in(world.folder.clone(), &world.configuration).await;
-    world.recovers("the gateway's end").await;
+    world.recovers("killing the gateway").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -195,10 +195,7 @@ impl RouteView {
 }
 
 /// Returns the upper bound of the bucket that contains a quantile.
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "a share of a count is no exact number"
-)]
+#[expect(clippy::cast_precision_loss, reason = "quantiles are approximate")]
 fn quantile(histogram: &LatencyCounts, share: f64) -> Option<f64> {
     let counts: Vec<u64> = histogram.counts().into_iter().collect();
     let all: u64 = counts.iter().sum();

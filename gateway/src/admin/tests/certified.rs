@@ -121,7 +121,7 @@ fn gateway_4_who_has_a_client_certificate_needs_no_token() {
     assert_eq!(code, 403, "{body}");
     assert!(
         ask(Some(&eve), "GET /api/v1/status").is_err(),
-        "of another authority"
+        "a certificate from another CA must be rejected"
     );
     // In clear text nobody is heard.
     let mut clear = TcpStream::connect(at).unwrap();
@@ -140,7 +140,7 @@ fn gateway_4_who_has_a_client_certificate_needs_no_token() {
         .commit();
     assert!(
         ask(Some(&ann), "GET /livez").is_err(),
-        "the old one is gone"
+        "the old certificate must no longer be served"
     );
     let renewed = ask_secretly(at, &others, Some(&ann), "GET /api/v1/status");
     assert_eq!(renewed.unwrap().0, 200);

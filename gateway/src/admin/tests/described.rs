@@ -19,7 +19,7 @@ use crate::topology::state::{Order, Reloaded};
 fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(), String> {
     if let Some(name) = schema["$ref"].as_str() {
         let found = document.pointer(name.trim_start_matches('#'));
-        let found = found.ok_or_else(|| format!("{at}: {name} is not there"))?;
+        let found = found.ok_or_else(|| format!("{at}: unresolved reference {name}"))?;
         return fits(document, found, value, at);
     }
     for part in schema["allOf"].as_array().into_iter().flatten() {
@@ -31,13 +31,13 @@ fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
                 .iter()
                 .any(|part| fits(document, part, value, at).is_ok());
             any.then_some(())
-                .ok_or_else(|| format!("{at}: {value} fits none"))?;
+                .ok_or_else(|| format!("{at}: {value} matches no alternative"))?;
         }
     }
     if let Some(words) = schema["enum"].as_array()
         && !words.contains(value)
     {
-        return Err(format!("{at}: {value} is none of {words:?}"));
+        return Err(format!("{at}: {value} is not one of {words:?}"));
     }
     let is = |word: &str| match word {
         "null" => value.is_null(),
@@ -55,7 +55,7 @@ fn fits(document: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
         _ => Vec::new(),
     };
     if !kinds.is_empty() && !kinds.iter().any(|word| is(word)) {
-        return Err(format!("{at}: {value} is no {kinds:?}"));
+        return Err(format!("{at}: {value} is not of type {kinds:?}"));
     }
     if let Some(fields) = value.as_object() {
         for required in schema["required"].as_array().into_iter().flatten() {

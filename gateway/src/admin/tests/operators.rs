@@ -95,7 +95,7 @@ fn gateway_4_a_role_opens_its_pages_and_those_below() {
     assert_eq!((of("route-pause"), of("drain")), (2, 1));
     assert!(
         !text.contains(&hex("admin")),
-        "no token, and no digest of one"
+        "the audit log must not contain a token digest"
     );
 }
 
@@ -124,7 +124,7 @@ fn gateway_4_the_socket_is_open_to_whoever_runs_the_gateway() {
     assert_eq!(ask("POST", "/api/v1/routes/none:pause").0, 404);
     assert_eq!(ask("POST", "/api/v1/routes/up:burn").0, 404);
     drop(server);
-    assert!(!path.exists(), "the file goes with the server");
+    assert!(!path.exists(), "the socket file must be removed");
 }
 
 /// A message is judged as the route would judge it, and none is sent.
@@ -204,7 +204,7 @@ fn gateway_4_a_reload_answers_when_it_is_done() {
     let done = std::thread::spawn(move || {
         for generation in [1, 2] {
             let Some(Order::Reload(asker)) = orders.blocking_recv() else {
-                panic!("another order");
+                panic!("expected a reload command");
             };
             let told = match generation {
                 1 => Reloaded::Rejected {
@@ -230,7 +230,7 @@ fn gateway_4_a_reload_answers_when_it_is_done() {
     let (code, _, told) = ask();
     assert_eq!((code, &told["generation"]), (200, &json!(2)));
     done.join().unwrap();
-    assert_eq!(ask().0, 503, "nobody takes orders any more");
+    assert_eq!(ask().0, 503, "the command queue is closed");
 }
 
 /// A reader that comes back hears what it has missed, once.

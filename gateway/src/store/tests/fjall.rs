@@ -36,7 +36,7 @@ impl Journal {
         let path = journals
             .filter(|path| path.extension().is_some_and(|it| it == "jnl"))
             .max()
-            .expect("there is a journal");
+            .expect("the journal exists");
         let from = if path == before.path { before.end } else { 0 };
         let mut bytes = vec![0; WINDOW];
         let got = File::open(&path).unwrap().read_at(&mut bytes, from);
@@ -104,7 +104,10 @@ impl Medium for Machine {
         // Ending in order writes and syncs the rest; none of that counts.
         drop(store);
         let written = Journal::of(self.folder.path(), &safe);
-        assert_eq!(written.path, safe.path, "the suite fills no journal");
+        assert_eq!(
+            written.path, safe.path,
+            "the journal must not rotate during the test"
+        );
         let kept = match dice.random_range(0..3) {
             0 => safe.end,
             1 => written.end,
@@ -156,7 +159,7 @@ async fn gateway_12_fjall_says_what_a_flipped_bit_did() {
             Err(error) => panic!("{error:?}"),
         }
     }
-    assert!(told + lost > 0, "the suite hit something");
+    assert!(told + lost > 0, "no bit flip had an effect");
 }
 
 /// The spool and the dead letters of routes are what their sources were told they are.

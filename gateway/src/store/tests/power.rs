@@ -207,7 +207,7 @@ impl StorageBackend for File {
         disk.operate(self.life)?;
         disk.syncs += 1;
         if disk.fails {
-            return Err(io::Error::other("it was not written"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         if disk.lies {
             return Ok(());

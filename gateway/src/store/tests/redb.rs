@@ -86,9 +86,9 @@ async fn gateway_12_redb_survives_flipped_bits() {
         touched += u32::from(lost > 0);
         whole += u32::from(lost == FLIP_ROWS);
     }
-    assert!(touched > 0, "the suite hit something");
+    assert!(touched > 0, "no bit flip had an effect");
     // The first page says what the rest is; without it nothing can be read.
-    assert!(whole <= 3, "{whole} of 60 flips took everything");
+    assert!(whole <= 3, "{whole} of 60 bit flips lost all rows");
 }
 
 #[tokio::test]

@@ -89,7 +89,7 @@ impl Route {
     async fn read(&self) -> (Vec<u64>, BTreeSet<u64>) {
         let all = Rows::Range(self.spool.recovered().range, usize::MAX);
         let rows = self.spool.read(all).await.unwrap().into_iter();
-        let numbers = rows.map(|row| number(&row.envelope.expect("a whole row").payload));
+        let numbers = rows.map(|row| number(&row.envelope.expect("the row is intact").payload));
         let mut spooled: Vec<_> = numbers.collect();
         let letters = self.letters.list(None, usize::MAX).await.unwrap();
         let letters = letters.iter().map(|it| number(&it.payload)).collect();
@@ -153,10 +153,10 @@ pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
             }
         }
         drop(route);
-        let store = Arc::into_inner(store).expect("nobody else has it");
+        let store = Arc::into_inner(store).expect("the store has no other owner");
         medium.cut(store, &mut dice);
     }
-    assert!(told > cuts, "the suite tested something: {told} messages");
+    assert!(told > cuts, "only {told} messages were acknowledged");
 }
 
 /// A process that ends without a word, on each engine as the configuration opens it.

@@ -152,13 +152,13 @@ mod tests {
     use super::*;
 
     /// A site is where it stands in memory, so it must take some.
-    struct Place(#[expect(dead_code, reason = "it only takes room")] u8);
+    struct Place(#[expect(dead_code, reason = "it only gives the type a size")] u8);
 
     impl Callsite for Place {
         fn set_interest(&self, _: Interest) {}
 
         fn metadata(&self) -> &Metadata<'_> {
-            unreachable!("nobody asks a site of this test")
+            unreachable!("the test never reads the metadata")
         }
     }
 

@@ -27,10 +27,10 @@ mod tests {
         let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
         super::log_them();
         tracing::subscriber::with_default(log.finish(), || {
-            assert!(std::panic::catch_unwind(|| panic!("as a test wants it")).is_err());
+            assert!(std::panic::catch_unwind(|| panic!("test panic")).is_err());
         });
         let text = std::fs::read_to_string(file.path()).unwrap();
-        for part in ["LIF010", "as a test wants it", "panics.rs", "backtrace"] {
+        for part in ["LIF010", "test panic", "panics.rs", "backtrace"] {
             assert!(text.contains(part), "{text}");
         }
     }

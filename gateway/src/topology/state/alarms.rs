@@ -330,7 +330,11 @@ mod tests {
             let mut alarms = Alarms::default();
             assert_eq!(alarms.clock_step(now, wall - DAY), None);
             let now = now + DAY;
-            assert_eq!(alarms.clock_step(now, wall), None, "both went on");
+            assert_eq!(
+                alarms.clock_step(now, wall),
+                None,
+                "both clocks advanced equally"
+            );
             assert!(
                 alarms
                     .clock_step(now, stepped)

@@ -155,7 +155,7 @@ impl Span {
     #[expect(
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
-        reason = "rates are read by people"
+        reason = "rates are only for display"
     )]
     fn add(&mut self, row: Counters, now: Instant) -> Option<Rate> {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();

@@ -53,7 +53,7 @@ fn gs_1_a_dedup_window_is_the_shorter_one() {
     assert!(!bounded(5).reaches(&bounded(9)));
     assert!(
         !durable.reaches(&bounded(1)),
-        "an unstated window never reaches a stated one"
+        "an unset window never satisfies a required one"
     );
 }
 
@@ -101,7 +101,7 @@ fn gs_3_only_supersets_of_core_are_configurable() {
     assert_eq!(
         silent.check_wire(),
         Ok(()),
-        "legal on the wire all the same"
+        "the set is still valid on the wire"
     );
 }
 

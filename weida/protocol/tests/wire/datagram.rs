@@ -56,7 +56,7 @@ fn wire_15_3_segment_number_comes_before_the_bytes_of_a_datagram() {
     assert_eq!(
         split(b"\x40\x05"),
         Some((5, Bytes::new())),
-        "any form is read"
+        "a non-minimal varint is accepted"
     );
     assert_eq!((split(b""), split(b"\x40")), (None, None));
     assert_eq!(split_flow_datagram(b"\x05x"), Some((5, &b"x"[..])));

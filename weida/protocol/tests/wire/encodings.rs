@@ -228,7 +228,7 @@ fn check_datagram(id: &str, flow: u64) {
         assert_eq!(
             split_flow_datagram(&bytes[..cut]),
             None,
-            "a cut id is dropped"
+            "a datagram with a truncated flow ID is dropped"
         );
     }
     assert_eq!(split_flow_datagram(&bytes[..len]), Some((flow, &b""[..])));

@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "helpers of tests, outside any test function"
+    reason = "test helpers outside `#[test]` functions may panic"
 )]
 
 mod accepted;

@@ -28,7 +28,10 @@ fn check(id: &str, error: NegotiateError) {
         };
         Hello::decode(value.header).unwrap()
     });
-    assert!(negotiate(&ours(), &good).is_ok(), "the neighbour agrees");
+    assert!(
+        negotiate(&ours(), &good).is_ok(),
+        "the valid counterpart negotiates"
+    );
     assert_eq!(negotiate(&ours(), &bad), Err(error));
     assert_eq!(error.close_code(), 4);
 }

@@ -27,7 +27,7 @@ fn judge(place: &str, bytes: &[u8]) -> Result<(), DecodeError> {
         "FLOW" => FlowHeader::decode(bytes).map(drop),
         "cursor records" => records(bytes, decode_cursor_record),
         "report records" => records(bytes, PathRecord::decode),
-        other => panic!("no place {other:?}"),
+        other => panic!("unknown decoder {other:?}"),
     }
 }
 
@@ -62,7 +62,7 @@ macro_rules! rejected {
         fn $name() {
             let vector = row(REJECTED, $id);
             let [bad, good] = &vector.bytes[..] else { panic!("a bad and a good column") };
-            assert_eq!(judge(vector.place, good), Ok(()), "the neighbour is fine");
+            assert_eq!(judge(vector.place, good), Ok(()), "the counterpart is valid");
             assert_eq!(judge(vector.place, bad), Err($error));
         }
     )*};

@@ -82,7 +82,7 @@ fn replay(name: &str, target: fn(&[u8])) {
         .collect();
     for input in seeds.iter().chain(&mutated) {
         let outcome = std::panic::catch_unwind(|| target(input));
-        assert!(outcome.is_ok(), "{name} breaks on {input:02x?}");
+        assert!(outcome.is_ok(), "{name} failed on {input:02x?}");
     }
 }
 

@@ -137,7 +137,11 @@ fn s8_20_ordering_costs_the_sequence_key_only() {
             "{sequence}"
         );
     }
-    assert_eq!(plain.report.capacity(), 0, "absent lists reserve nothing");
+    assert_eq!(
+        plain.report.capacity(),
+        0,
+        "an absent list does not allocate"
+    );
 }
 
 #[test]
@@ -245,7 +249,7 @@ fn s17_28_extensions_start_at_key_64_and_survive_the_way() {
     assert_eq!(
         bytes,
         hex(expected),
-        "ascending, whatever the order of insertion"
+        "keys are ascending regardless of insertion order"
     );
 
     let decoded = DataHeader::decode(&bytes[3..]).unwrap().extensions;
@@ -479,7 +483,7 @@ fn inv_1_a_head_holds_what_arrived() {
     assert_eq!(
         long_list,
         Err(DecodeError::Truncated),
-        "sixteen announced, one there"
+        "sixteen items declared, one present"
     );
     assert_eq!(caps::MAX_LIST_ITEMS, 64);
 }

@@ -136,5 +136,5 @@ pub(crate) fn check_frame<H: FrameHeader>(
             }
         }
     }
-    panic!("fed byte by byte the head never completes");
+    panic!("the head did not complete when fed byte by byte");
 }

@@ -236,6 +236,9 @@ mod tests {
         let mut waiting = Box::pin(waiting.deliver());
         assert!(poll_once(waiting.as_mut()).is_pending());
         drop(queue.try_pop());
-        assert!(packet.is_unique(), "it is still held by what waits");
+        assert!(
+            packet.is_unique(),
+            "the pending delivery still holds the packet"
+        );
     }
 }

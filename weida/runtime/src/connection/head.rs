@@ -220,7 +220,8 @@ impl Frame {
     }
 
     pub(crate) fn error(code: ErrorCode) -> Self {
-        Self::encode(FrameKind::Error, &ErrorHeader::new(code)).expect("a code is within every cap")
+        Self::encode(FrameKind::Error, &ErrorHeader::new(code))
+            .expect("an error header is within all size limits")
     }
 
     pub(crate) fn as_bytes(&self) -> &Bytes {

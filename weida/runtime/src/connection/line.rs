@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn those_in_line_go_one_after_the_other_and_then_there_is_no_line() {
         let line = Line::default();
-        assert!(line.stand(false).is_none(), "nobody is in line");
+        assert!(line.stand(false).is_none(), "the queue is empty");
         let first = line.stand(true).unwrap();
         let second = line.stand(true).unwrap();
         let third = line.stand(false).unwrap();

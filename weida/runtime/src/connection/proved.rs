@@ -18,7 +18,7 @@ impl Proved {
     /// The kernel named the peer. `[weida S8-1, ID-9]`
     #[expect(
         clippy::disallowed_methods,
-        reason = "this is the local-credential path: the principal is SO_PEERCRED's"
+        reason = "the principal comes from SO_PEERCRED"
     )]
     pub(crate) fn by_the_kernel(principal: LocalPrincipal) -> Self {
         let proof = TransportProof::KernelPrincipal(principal);

@@ -105,7 +105,7 @@ impl Reporter {
     /// Safe: it does not wait.
     #[expect(
         clippy::unused_async,
-        reason = "published signature; the transport is never waited for here"
+        reason = "the published API declares this method async"
     )]
     pub async fn report(&mut self, level: CursorLevel, offset: u64) -> Result<()> {
         if offset > varint::MAX {

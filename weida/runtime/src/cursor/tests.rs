@@ -20,7 +20,7 @@ fn wire_14_a_level_only_moves_forward() {
     assert!(set.is_empty());
     assert!(
         set.advance(stage(20), 0),
-        "the first word, even about nothing"
+        "a first offset of zero is a change"
     );
     assert!(set.advance(ACCEPTED, 7));
     assert!(!set.advance(ACCEPTED, 7));

@@ -169,7 +169,7 @@ impl BusMember {
     /// As [`BusMember::send`].
     #[expect(
         clippy::unused_async,
-        reason = "published signature; a fan-out waits for nobody"
+        reason = "the published API declares this method async"
     )]
     pub async fn send_with(&self, mut meta: TransferMeta, body: &[u8]) -> Result<usize> {
         let members = &self.state.members;

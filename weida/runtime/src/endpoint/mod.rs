@@ -39,7 +39,7 @@ pub trait Pattern: sealed::Sealed {
 }
 
 mod sealed {
-    #[expect(unnameable_types, reason = "what seals `Pattern`")]
+    #[expect(unnameable_types, reason = "seals `Pattern`")]
     pub trait Sealed {}
 }
 

@@ -111,7 +111,7 @@ impl Surveyor {
     /// As [`Surveyor::survey`].
     #[expect(
         clippy::unused_async,
-        reason = "published signature; the questions are written by tasks of the run"
+        reason = "the published API declares this method async"
     )]
     pub async fn survey_with(
         &self,

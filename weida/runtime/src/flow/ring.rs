@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(
             (ring.try_pop(), ring.counts()),
             (None, (4, 2)),
-            "larger than the ring"
+            "larger than the whole queue"
         );
     }
 

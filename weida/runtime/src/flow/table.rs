@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(
             (ring.try_pop(), flows.close()),
             (None, 2),
-            "a at the bound, b too late"
+            "a exceeded the size limit and b expired"
         );
     }
 
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(
             flows.register(7, Arc::default(), now).unwrap_err(),
             NotTaken::Full,
-            "what it carried is not taken yet"
+            "the ended flow has not been accepted yet"
         );
         flows.give_back();
         drop(flows.register(7, Arc::default(), now).unwrap());

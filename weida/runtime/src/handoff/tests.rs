@@ -153,5 +153,5 @@ fn dr_10_the_corpus_of_the_fuzz_target_is_replayed() {
         }
         replayed += seed.len();
     }
-    assert!(replayed > 0, "there is a corpus");
+    assert!(replayed > 0, "the corpus is empty");
 }

@@ -114,8 +114,11 @@ struct Held<'a>(&'a Arc<Socket>);
 
 impl Held<'_> {
     fn release(self, local_addr: std::net::SocketAddr) -> Handoff {
-        let released = self.0.release().expect("held by this guard alone");
-        let (socket, closes) = released.expect("a descriptor for the successor");
+        let released = self
+            .0
+            .release()
+            .expect("only this guard releases the socket");
+        let (socket, closes) = released.expect("failed to duplicate the socket descriptor");
         Handoff::new(socket, local_addr, closes)
     }
 }

@@ -51,10 +51,10 @@ mod tests {
             let rest = mishaps.rest_after(&io::Error::from_raw_os_error(code));
             (rest, mishaps.warned)
         };
-        assert_eq!(after(ECONNABORTED), (None, false), "the peer's doing");
+        assert_eq!(after(ECONNABORTED), (None, false), "a per-connection error");
         assert_eq!(after(EINVAL), (Some(REST), true));
         assert_eq!(after(EMFILE), (Some(REST), true));
         mishaps.are_over();
-        assert!(!mishaps.warned, "the next one is told again");
+        assert!(!mishaps.warned, "the next failure is logged again");
     }
 }

@@ -113,7 +113,7 @@ impl Listener {
 
     #[expect(
         clippy::unused_async,
-        reason = "published signature; reading key files may move off the reactor"
+        reason = "the published API is async; reading key files may later move to the blocking pool"
     )]
     async fn bind(
         &self,

@@ -194,7 +194,11 @@ mod tests {
         let gone = [&first, &second, &third].map(|it| it.taken_away.is_cancelled());
         assert_eq!((gone, places.handshakes()), ([true, false, false], 2));
         drop(first);
-        assert_eq!(places.handshakes(), 2, "it had no place any more");
+        assert_eq!(
+            places.handshakes(),
+            2,
+            "the evicted permit was already released"
+        );
         assert!(places.shake(2, start + FAIR_TIME).is_none());
         drop((second, third));
         assert_eq!(places.handshakes(), 0);

@@ -434,7 +434,10 @@ mod tests {
         assert_eq!((order[0], order[14], order[15]), (983_047, 65_543, 7));
         for layer in 0..LAYERS - 1 {
             let (lowest, highest) = (priority(layer, i16::MIN), priority(layer + 1, i16::MAX));
-            assert!(lowest > highest, "no topic goes before a lower layer");
+            assert!(
+                lowest > highest,
+                "topic priority must not override layer order"
+            );
         }
     }
 }

@@ -81,7 +81,7 @@ mod tests {
         let newest = Newest::new(8);
         let take = |number, layer| newest.take("/cam", Some("v"), number, layer);
         assert!(take(5, 0) && take(5, 15) && !take(5, 0) && !take(5, 15));
-        assert!(!take(4, 1), "older, whatever its layer");
+        assert!(!take(4, 1), "an older segment is stale on any layer");
         assert!(take(9, 3) && take(9, 0) && !take(5, 2));
         assert!(take(u64::MAX, 0) && !take(9, 1));
         // Each path, topic and the lack of one counts for itself.
@@ -103,7 +103,7 @@ mod tests {
             newest.take("/cam", Some(topic), 7, 0);
         }
         assert!(!newest.take("/cam", Some("a"), 7, 0), "used after b");
-        assert!(newest.take("/cam", Some("b"), 0, 0), "gave its place");
+        assert!(newest.take("/cam", Some("b"), 0, 0), "b was evicted");
         let none = Newest::new(0);
         assert!(none.take("/cam", None, 0, 0) && none.take("/cam", None, 0, 0));
     }

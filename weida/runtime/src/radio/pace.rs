@@ -81,7 +81,7 @@ mod tests {
             cwnd: 10_000,
         };
         let pace = Pace::default();
-        assert_eq!(pace.grace(None, 1 << 20), Duration::ZERO, "a local one");
+        assert_eq!(pace.grace(None, 1 << 20), Duration::ZERO, "local transport");
         assert_eq!(pace.grace(Some(path), 0), 70 * MS);
         assert_eq!(pace.grace(Some(path), 50_000), 170 * MS);
         pace.took(100 * MS);

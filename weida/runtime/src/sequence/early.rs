@@ -94,7 +94,10 @@ mod tests {
         let mut early = Early::new();
         assert!(!early.lacks_one_before(LATEST));
         let (first, second) = (early.open(), early.open());
-        assert!(!early.lacks_one_before(first), "not for itself");
+        assert!(
+            !early.lacks_one_before(first),
+            "a stream does not wait for itself"
+        );
         assert!(early.lacks_one_before(second));
         early.wait(LATEST, waiting(9));
         early.wait(second, waiting(8));
@@ -103,7 +106,7 @@ mod tests {
         assert_eq!(
             numbers(early.read(first)),
             [8, 9],
-            "the third came behind them"
+            "the third stream was registered later"
         );
         assert!(early.abandon().is_empty());
     }

@@ -80,10 +80,10 @@ mod tests {
         let mut numbers = Numbers::new(16);
         assert_eq!(numbers.take("/a"), Some(0));
         numbers.give_back("/a", 0);
-        assert_eq!(numbers.len(), 0, "nothing is kept for a scope never used");
+        assert_eq!(numbers.len(), 0, "an unused scope has no entry");
         assert_eq!([numbers.take("/a"), numbers.take("/a")], [Some(0), Some(1)]);
         numbers.give_back("/a", 0);
-        assert_eq!(numbers.take("/a"), Some(2), "0 stays a hole");
+        assert_eq!(numbers.take("/a"), Some(2), "0 remains a gap");
         numbers.give_back("/a", 2);
         assert_eq!(numbers.take("/a"), Some(2));
         numbers.give_back("/unknown", 7);

@@ -120,7 +120,7 @@ mod tests {
             assert!(!repeats.seen(b"/a", number, now));
         }
         assert!(repeats.seen(b"/a", 3, now) && repeats.seen(b"/a", 1, now));
-        assert!(!repeats.seen(b"/a", 0, now), "it was the oldest");
+        assert!(!repeats.seen(b"/a", 0, now), "the oldest entry was evicted");
     }
 
     /// Names and numbers that never come again leave nothing behind.

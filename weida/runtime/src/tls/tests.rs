@@ -90,7 +90,10 @@ struct Live {
 /// What the connection proved, as the key inside.
 fn proved(connection: &quinn::Connection) -> Seen {
     let (peer, chain) = proved_peer(connection);
-    (peer.map(|peer| peer.key().expect("TLS proves keys")), chain)
+    (
+        peer.map(|peer| peer.key().expect("a TLS peer has a key")),
+        chain,
+    )
 }
 
 fn by(tls: &ClientTls) -> DialTerms<'_> {

@@ -157,7 +157,7 @@ impl IncomingRequest {
     /// unanswered, which says NO_REPLY.
     #[expect(
         clippy::unused_async,
-        reason = "published signature; a transport that must wait for room may need it"
+        reason = "the published API declares this method async"
     )]
     pub async fn refuse(mut self, code: ErrorCode) {
         self.answer(codes::REJECTED, code);
@@ -272,7 +272,7 @@ impl ReplyStream {
                     Ok(header) => header,
                     Err(error) => return Err(Error::Protocol(error.to_string()).into()),
                 };
-                let stream = self.stream.take().expect("read a moment ago");
+                let stream = self.stream.take().expect("the stream was read above");
                 // Ignored on a reply half. [wire 8.2]
                 header.endpoint = None;
                 let meta = IncomingMeta::of(&header, &self.connection);

@@ -1,5 +1,5 @@
 //! Two runtimes on loopback, and patience with a deadline.
-#![expect(dead_code, reason = "each test file uses its part")]
+#![expect(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) mod raw;
 pub(crate) mod relay;

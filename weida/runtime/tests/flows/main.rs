@@ -1,7 +1,7 @@
 //! Datagram flows against raw peers: frames byte for byte, and what is wrong
 //! with them. What they promise on every transport is in
 //! `tests/transports/flows.rs`. [wire 8.7, 15, 17, 25, 26.4]
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -162,7 +162,7 @@ async fn wire_15_2_flow_adopts_what_overtook_its_header() {
     assert_eq!(
         world.server.runtime.stray_datagrams(),
         0,
-        "the other still waits"
+        "the datagram of flow 6 is still buffered"
     );
 }
 

@@ -1,5 +1,5 @@
 //! A bound socket changes hands and no client is refused. `[weida DR-10]`
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;

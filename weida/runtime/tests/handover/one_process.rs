@@ -25,16 +25,16 @@ pub(crate) async fn ask(requester: &Requester) -> Vec<u8> {
 /// What a client is told, from the loss to the new connection.
 pub(crate) async fn told(events: &mut PeerEvents) -> (LossCause, Duration) {
     let PeerEvent::Lost { cause, .. } = soon(events.recv()).await.unwrap() else {
-        panic!("the loss comes first");
+        panic!("expected a `Lost` event");
     };
     let Some(PeerEvent::Retrying {
         attempt: 1, delay, ..
     }) = soon(events.recv()).await
     else {
-        panic!("then the redial");
+        panic!("expected a first `Retrying` event");
     };
     let Some(PeerEvent::Connected { .. }) = soon(events.recv()).await else {
-        panic!("which succeeds at once");
+        panic!("expected a `Connected` event");
     };
     (cause, delay)
 }
@@ -121,7 +121,10 @@ async fn dr_10_nobody_is_refused_between_the_two() {
     let two = late.requester(Trust::by_address());
     let dial = two.connect(&url);
     let mut dial = std::pin::pin!(dial);
-    assert!(stays_pending(&mut dial).await, "nobody reads the socket");
+    assert!(
+        stays_pending(&mut dial).await,
+        "no runtime is reading the socket"
+    );
     let (listener, binding, held, _successor) = serve(handoff, &server.identity).await;
     let new = listener.replier("/x").unwrap();
     soon(dial).await.unwrap();

@@ -13,7 +13,7 @@ use crate::common::{PATIENCE, Server, client, soon};
 
 /// Names the folder with the successor's identity and the held packets.
 const FOLDER: &str = "WEIDA_TEST_SUCCESSOR";
-const NAME: &str = "two_processes::dr_10_a_successor_process_takes_over";
+const NAME: &str = "two_processes::successor_process_takes_over";
 
 /// Ends the successor with the test.
 struct Successor(Child);

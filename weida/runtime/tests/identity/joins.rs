@@ -30,7 +30,7 @@ fn reaches(radio: &Radio, topic: &str) -> usize {
 /// The topic of the next segment; all of them are whole.
 async fn hears(dish: &Dish) -> String {
     let Received::Segment(segment) = soon(dish.recv()).await.unwrap() else {
-        panic!("nobody sends datagrams");
+        panic!("expected a segment");
     };
     segment.meta().topic.as_ref().unwrap().to_string()
 }
@@ -47,7 +47,7 @@ async fn wire_21_s8_2_a_radio_admits_and_evicts_by_the_proved_key() {
     let radio = world.listener.radio("/r").unwrap();
     let radio = radio.with_admission(move |join| {
         let chain = join.peer_chain.map(|chain| chain.certs().len());
-        assert_eq!(chain, Some(1), "the chain behind the key");
+        assert_eq!(chain, Some(1), "the certificate chain is available");
         let peer = join.peer.cloned().unwrap();
         let admitted = join.filter == "open" || peer.key() == Some(trusted);
         log.lock().unwrap().push((peer, join.filter.to_owned()));

@@ -2,14 +2,14 @@
 //!
 //! The judging of certificates is tested beside `src/tls.rs`; here is what
 //! reaches the fields an application decides on.
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod arrivals;
 mod joins;
 #[path = "../pubsub/raw.rs"]
-#[expect(dead_code, reason = "shared with the tests of publish and subscribe")]
+#[expect(dead_code, reason = "shared with the pubsub tests")]
 mod raw;
 mod terms;
 #[path = "../pubsub/world.rs"]
-#[expect(dead_code, reason = "shared with the tests of publish and subscribe")]
+#[expect(dead_code, reason = "shared with the pubsub tests")]
 mod world;

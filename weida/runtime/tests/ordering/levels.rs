@@ -29,7 +29,7 @@ async fn refused(set: GuaranteeSet, level: &str) {
         assert_eq!(text, format!("unsupported guarantee: {level}"));
     }
     let nobody = tokio::time::timeout(Duration::from_millis(50), silent.endpoint.accept());
-    assert!(nobody.await.is_err(), "something was sent");
+    assert!(nobody.await.is_err(), "a packet was sent");
 }
 
 macro_rules! refusals {

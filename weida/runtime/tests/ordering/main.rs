@@ -1,6 +1,6 @@
 //! Order and repeats per producer: what is numbered, what a receiver makes of
 //! it, and which guarantees are refused. [wire 9, 13], [weida 14]
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -240,7 +240,7 @@ async fn ps_13_numbers_are_per_topic_and_go_on_without_a_match() {
     let few = limited(DETECT, |limits| limits.max_sequence_scopes = 2);
     let server = Server::with(few).await;
     let publisher = server.listener.publisher("/p").unwrap();
-    publisher.publish("t", "before anybody").unwrap();
+    publisher.publish("t", "no subscriber yet").unwrap();
     let raw = raw_client(server.binding.local_addr(), DETECT).await;
     let subscribe = SubscriptionHeader::new("/p", "t");
     send_uni(&raw.connection, &frame(FrameKind::Subscribe, &subscribe)).await;

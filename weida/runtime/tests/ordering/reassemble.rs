@@ -133,7 +133,11 @@ async fn gs_5_inv_6_at_the_bound_the_oldest_is_released_with_its_gap() {
     pulling.send(None, &[3]).await;
     assert_eq!(pulling.take(2).await, whole([3, 4]));
     pulling.send(None, &[1]).await;
-    assert_eq!(pulling.take(1).await, whole([1]), "too late to count");
+    assert_eq!(
+        pulling.take(1).await,
+        whole([1]),
+        "a late message is delivered without a gap"
+    );
 }
 
 /// A peer that leaves a hole in a thousand scopes is held to the bound, and its

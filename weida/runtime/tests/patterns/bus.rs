@@ -163,5 +163,9 @@ async fn weida_12_bus_counts_a_head_a_member_does_not_read() {
         matches!(error, weida::Error::LimitExceeded(None)),
         "{error}"
     );
-    assert_eq!(member.dropped(), 1, "nothing was sent to anybody");
+    assert_eq!(
+        member.dropped(),
+        1,
+        "an invalid message is not counted as a drop"
+    );
 }

@@ -1,7 +1,7 @@
 //! PAIR, SURVEY and BUS against raw peers over QUIC, and at their bounds. What
 //! they promise on every transport is in `tests/transports/patterns.rs`.
 //! [wire 10, 11, 13], [weida 12]
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -60,7 +60,7 @@ async fn wire_10_pair_taken_refuses_others_until_its_holder_is_gone() {
     }
     refuses_an_exchange(&second.connection).await;
     raw::send_uni(&first.connection, &data("/pair", b"3")).await;
-    assert_eq!(body(&bound).await, b"3", "the first goes on");
+    assert_eq!(body(&bound).await, b"3", "the first peer is not affected");
     assert!(stays_pending(bound.recv()).await);
     // What the bound end sends is the holder's alone.
     soon(bound.send(b"4")).await.unwrap();
@@ -70,8 +70,11 @@ async fn wire_10_pair_taken_refuses_others_until_its_holder_is_gone() {
     first.connection.close(raw::code(0), b"done");
     eventually(|| bound.peer_count() == 0).await;
     {
-        let waiting = bound.send(b"nobody");
-        assert!(stays_pending(waiting).await, "until the next one speaks");
+        let waiting = bound.send(b"no peer");
+        assert!(
+            stays_pending(waiting).await,
+            "blocks until the next peer sends"
+        );
     }
     raw::send_uni(&second.connection, &data("/pair", b"5")).await;
     assert_eq!(body(&bound).await, b"5");

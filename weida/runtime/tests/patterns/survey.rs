@@ -48,7 +48,10 @@ async fn wire_11_survey_stops_late_and_unwanted_replies() {
     let mut run = soon(surveyor.survey(b"load?", SHORT)).await.unwrap();
     let mut late = question().await;
     assert!(soon(run.next(64)).await.is_none());
-    assert!(stays_pending(late.stopped()).await, "it may still count");
+    assert!(
+        stays_pending(late.stopped()).await,
+        "a late reply is still counted"
+    );
     soon(late.write_all(REPLY)).await.unwrap();
     assert_eq!(raw::stop_code(&late).await, Some(3));
     assert_eq!(run.late(), 1);
@@ -106,7 +109,10 @@ async fn weida_12_survey_waits_for_no_budget() {
     assert!(soon(second.next(64)).await.is_none());
     assert_eq!((second.late(), second.respondents()), (0, 2));
     drop((first, held, answered));
-    assert!(stays_pending(at_full.accept()).await, "its time was over");
+    assert!(
+        stays_pending(at_full.accept()).await,
+        "the expired request is not sent"
+    );
     let _third = soon(surveyor.survey(b"3", LONG)).await.unwrap();
     let mut request = soon(at_full.accept()).await.unwrap();
     assert_eq!(soon(request.body().read_capped(8)).await.unwrap(), b"3");

@@ -16,7 +16,7 @@ async fn stalled(world: &World, path: &str, filter: &str) -> Raw {
 }
 
 fn only(drops: Option<TopicDrops>) -> TopicDrops {
-    drops.expect("something was dropped")
+    drops.expect("the topic has drops")
 }
 
 #[tokio::test]

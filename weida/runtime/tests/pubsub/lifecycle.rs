@@ -76,7 +76,7 @@ async fn ps_5_s8_23_rd_5_filters_are_sent_again_and_missed_messages_are_gone() {
     soon(client.subscriber.unsubscribe("b.#")).await.unwrap();
     let reborn = World::serving(Limits::default(), identity.clone().into(), identity, addr).await;
     let publisher = reborn.listener.publisher("/p").unwrap();
-    assert_eq!(publisher.publish("a", "nobody is back yet").unwrap(), 0);
+    assert_eq!(publisher.publish("a", "before the reconnect").unwrap(), 0);
     eventually(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("b.x", "").unwrap(), 0);
     assert_eq!(publisher.publish("c", "after").unwrap(), 1);

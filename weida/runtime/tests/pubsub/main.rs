@@ -1,6 +1,6 @@
 //! Pub/Sub between two runtimes, and between a runtime and a raw peer.
 //! `[weida 11, 21]`
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod admission;
 mod drops;

@@ -1,5 +1,5 @@
 //! Rules that no single pattern owns, one module per part of the specification.
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -76,7 +76,10 @@ async fn lg_3_a_large_request_needs_its_reply_read_meanwhile() {
 
     let (mut request, reply) = soon(requester.open(TransferMeta::default())).await.unwrap();
     let both = async { tokio::join!(request.write_all(&body), large_request::echo(&replier)) };
-    assert!(stays_pending(both).await, "both halves of it fit somewhere");
+    assert!(
+        stays_pending(both).await,
+        "both directions are blocked by flow control"
+    );
     drop((request, reply));
 
     let asking = large_request::ask(&requester, &body, 4 << 20);
@@ -177,11 +180,7 @@ async fn az_5_a_verdict_travels_on_its_paths_connection() {
     };
     let ((), error) = tokio::join!(judge, soon(write));
     assert!(matches!(error, Error::Rejected), "{error}");
-    assert_eq!(
-        refused.peer_count(),
-        1,
-        "a stream was refused, no connection"
-    );
+    assert_eq!(refused.peer_count(), 1, "only the stream was rejected");
 
     soon(welcome.send(b"after")).await.unwrap();
     assert_eq!(soon(open.recv()).await.unwrap().connection(), before);

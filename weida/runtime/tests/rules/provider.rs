@@ -41,7 +41,7 @@ async fn rt_5_the_provider_is_explicit_and_nothing_global_is_set() {
         rustls::ClientConfig::builder_with_provider(CryptoProvider::get_default().unwrap().clone());
     assert!(
         default.with_safe_default_protocol_versions().is_err(),
-        "whoever used the host's default would fail"
+        "the installed default is unusable"
     );
     exchange().await;
 }

@@ -1,7 +1,7 @@
 //! Segments against raw peers: frames byte for byte, and what is late or wrong.
 //! What they promise on every transport is in `tests/transports/radio.rs`.
 //! [wire 8.4, 15.3, 15.4, 17, 26.4]
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -220,7 +220,7 @@ async fn wire_10_dish_takes_segments_and_nothing_else() {
     // A flow without a topic has no segments.
     let flow = raw::open_uni(&tuned.connection, b"\x57\x07\x07\xA2\x00\x62/v\x01\x00").await;
     assert_eq!(raw::stop_code(&flow).await, Some(9));
-    assert_eq!(tuned.dish.peer_count(), 1, "nothing of it closes");
+    assert_eq!(tuned.dish.peer_count(), 1, "the connection stays open");
     assert!(stays_pending(tuned.dish.recv()).await);
 }
 

@@ -1,6 +1,6 @@
 //! Two or a hundred runtimes on a simulated network, in virtual time: loss,
 //! silence, partition and restart without a second of waiting.
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod capability;
 mod faults;

@@ -50,7 +50,7 @@ async fn tx_13_what_a_partition_swallows_is_unknown_only_after_its_end() {
     // At the other side the read ends in an error, and nothing else came.
     assert!(soon(arrived.read_chunk(64)).await.is_err());
     let more = tokio::time::timeout(Duration::from_secs(60), puller.recv());
-    assert!(more.await.is_err(), "the cut let something through");
+    assert!(more.await.is_err(), "a message crossed the partition");
 }
 
 /// RD-5: the filters come back with the subscriber, what was published

@@ -48,7 +48,7 @@ async fn rd_1_rd_7_a_hundred_diallers_outlive_one_restart() {
     delays.dedup();
     assert!(
         delays.len() > CLIENTS / 2,
-        "drawn from a range: {}",
+        "the delays are jittered: {}",
         delays.len()
     );
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -165,7 +165,7 @@ async fn wire_23_attempts_start_over_only_after_a_long_life() {
         let lost = soon(events.recv()).await.unwrap();
         assert!(matches!(lost, PeerEvent::Lost { .. }), "{lost:?}");
         let Some(PeerEvent::Retrying { attempt, delay, .. }) = soon(events.recv()).await else {
-            panic!("not redialled");
+            panic!("expected a `Retrying` event");
         };
         assert_eq!(attempt, next, "after {lives} s");
         // 100 ms, twice as much for each attempt, the upper half of it.

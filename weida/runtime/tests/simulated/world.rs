@@ -142,7 +142,7 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
 /// The next event that is not another attempt.
 pub(crate) async fn settled(events: &mut PeerEvents) -> PeerEvent {
     loop {
-        match soon(events.recv()).await.expect("the endpoint lives") {
+        match soon(events.recv()).await.expect("the endpoint is alive") {
             PeerEvent::Retrying { .. } => {}
             other => return other,
         }

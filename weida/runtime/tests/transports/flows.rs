@@ -121,7 +121,10 @@ async fn wire_15_1_flow_carries_datagrams_until_it_is_closed(via: Via) {
     assert_eq!((last, soon(arriving.recv()).await), ("last".into(), None));
     beside.abort();
     assert_eq!(soon(beside_arriving.recv()).await, None);
-    assert!(soon(arriving.recv()).await.is_none(), "and stays over");
+    assert!(
+        soon(arriving.recv()).await.is_none(),
+        "the flow stays closed"
+    );
     assert_eq!(world.runtime.stray_datagrams(), 0);
 }
 
@@ -140,7 +143,10 @@ async fn wire_15_1_flow_needs_the_capability_of_both_sides(via: Via) {
         let peer = peer(&world, &runtime, "/cam").await;
         let error = soon(peer.open_flow(FlowMeta::default())).await.unwrap_err();
         assert!(matches!(error, Error::DatagramsUnavailable), "{error}");
-        assert!(stays_pending(acceptor.accept()).await, "never a stream");
+        assert!(
+            stays_pending(acceptor.accept()).await,
+            "no fallback to a stream"
+        );
         assert_eq!(peer.peer_count(), 1);
     }
     let error = client().peer(terms()).open_flow(FlowMeta::default()).await;
@@ -156,7 +162,7 @@ async fn wire_15_1_flow_refusals_reach_the_sender_where_they_can(via: Via) {
     let expect = async |flow: Flow, expected: Error| {
         if via == Via::Unix {
             // Nothing can say so there. [wire 20.4]
-            flow.send("into the void").unwrap();
+            flow.send("discarded").unwrap();
             return;
         }
         let error = ended(&flow).await;
@@ -214,7 +220,7 @@ async fn wire_15_1_flow_refusals_reach_the_sender_where_they_can(via: Via) {
     let meta = FlowMeta::default().with_topic("t".repeat(257));
     let error = soon(cam.open_flow(meta)).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
-    assert_eq!(cam.peer_count(), 1, "nothing of it closes a connection");
+    assert_eq!(cam.peer_count(), 1, "the connection stays open");
 }
 
 async fn wire_15_1_flow_stops_at_what_a_datagram_carries(via: Via) {
@@ -294,9 +300,13 @@ async fn wire_23_flow_is_registered_again_after_a_restart(via: Via) {
     assert_eq!(soon(arriving.recv()).await.unwrap(), "before");
     drop(acceptor);
     let place = soon(world.stop()).await;
-    assert_eq!(soon(arriving.recv()).await, None, "its flow is over");
+    assert_eq!(
+        soon(arriving.recv()).await,
+        None,
+        "the incoming flow has ended"
+    );
     eventually(|| peer.peer_count() == 0).await;
-    flow.send("nobody hears it").unwrap();
+    flow.send("dropped").unwrap();
     assert_eq!(flow.stats().not_live, 1);
     let (_world, acceptor) = World::of(flowing(), place, |listener| {
         listener.acceptor("/cam").unwrap()
@@ -307,7 +317,10 @@ async fn wire_23_flow_is_registered_again_after_a_restart(via: Via) {
     eventually(|| flow.max_payload().is_some()).await;
     flow.send("after").unwrap();
     assert_eq!(soon(arriving.recv()).await.unwrap(), "after");
-    assert!(arriving.try_recv().is_none(), "nothing was kept meanwhile");
+    assert!(
+        arriving.try_recv().is_none(),
+        "datagrams are not buffered while disconnected"
+    );
     // Without its address a flow is over.
     drop(peer);
     drop(acceptor);

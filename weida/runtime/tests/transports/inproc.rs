@@ -115,7 +115,10 @@ async fn cn_8_a_bus_admits_max_connections() {
     let pusher = runtime.pusher(terms());
     let deadline = tokio::time::Instant::now() + super::world::PATIENCE;
     while pusher.connect(&url("/b")).await.is_err() {
-        assert!(tokio::time::Instant::now() < deadline, "the place is freed");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the connection slot is released"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -176,7 +179,7 @@ async fn inv_3_what_waits_for_a_reader_keeps_the_place_of_its_connection() {
         soon(pusher.send(b"job")).await.unwrap();
     }
     soon(runtime.shutdown()).await;
-    assert!(server.is_full().await, "two of its jobs wait");
+    assert!(server.is_full().await, "two messages are still waiting");
     for _ in 0..3 {
         let job = soon(puller.recv()).await.unwrap();
         assert_eq!(soon(job.collect(3)).await.unwrap(), b"job");
@@ -206,7 +209,10 @@ async fn inv_14_consumers_that_come_and_go_are_bounded_by_places() {
         let_in += 1;
     }
     // One is queued, two departures have room, two wait with their places.
-    assert!((1..=5).contains(&let_in), "{let_in} came and went");
+    assert!(
+        (1..=5).contains(&let_in),
+        "{let_in} subscribers were admitted"
+    );
     let (mut came, mut went) = (Vec::new(), Vec::new());
     for _ in 0..2 * let_in {
         match soon(acceptor.accept()).await.unwrap() {
@@ -270,7 +276,10 @@ async fn inv_2_unread_bytes_stop_at_the_window() {
         .await
         .unwrap();
     let mut write = Box::pin(transfer.write_chunk(vec![3; 160 << 10]));
-    assert!(stays_pending(&mut write).await, "TX-2");
+    assert!(
+        stays_pending(&mut write).await,
+        "the write exceeds the window"
+    );
     let mut arrived = soon(puller.recv()).await.unwrap();
     let mut read = 0;
     soon(async {

@@ -1,7 +1,7 @@
 //! What every transport promises, as one suite that runs on each; and what is
 //! peculiar to one. `[weida 13]`
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod flows;
 mod inproc;

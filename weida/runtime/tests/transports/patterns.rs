@@ -53,10 +53,14 @@ async fn weida_12_pair_talks_both_ways_once_the_dialler_has_spoken(via: Via) {
     let world = World::start(via).await;
     let runtime = client();
     let (bound, dialling) = pair(&world, &runtime, "/pair").await;
-    assert_eq!(bound.peer_count(), 0, "nobody has spoken");
+    assert_eq!(
+        bound.peer_count(),
+        0,
+        "the client has not sent anything yet"
+    );
     {
         let early = bound.send(b"too early");
-        assert!(stays_pending(early).await, "there is nobody to send to");
+        assert!(stays_pending(early).await, "the bound side has no peer yet");
     }
     let waiting = async {
         soon(bound.send(b"welcome")).await.unwrap();
@@ -124,7 +128,10 @@ async fn weida_12_pair_has_exactly_one_peer(via: Via) {
         }
     }
     soon(second.send(b"refused")).await.unwrap();
-    assert!(stays_pending(bound.recv()).await, "only the first is heard");
+    assert!(
+        stays_pending(bound.recv()).await,
+        "only the first peer is accepted"
+    );
     soon(bound.send(b"to the first")).await.unwrap();
     assert_eq!(body(&first).await, b"to the first");
     assert!(stays_pending(second.recv()).await);
@@ -255,11 +262,17 @@ async fn weida_12_survey_asks_everybody_once(via: Via) {
         };
         let ((), answers) = tokio::join!(answering, collecting);
         assert_eq!(answers, ["0", "1", "2"].map(String::from).into());
-        assert!(soon(run.next(16)).await.is_none(), "and stays over");
+        assert!(
+            soon(run.next(16)).await.is_none(),
+            "the survey stays finished"
+        );
         assert_eq!(run.late(), 0);
     }
     for (_, respondent) in &all {
-        assert!(stays_pending(respondent.accept()).await, "asked once each");
+        assert!(
+            stays_pending(respondent.accept()).await,
+            "each respondent got one request"
+        );
     }
 }
 
@@ -326,7 +339,7 @@ async fn weida_12_survey_ends_at_its_deadline(via: Via) {
     let before = tokio::time::Instant::now();
     assert!(soon(run.next(16)).await.is_none());
     assert!(before.elapsed() < LONG / 2);
-    assert_eq!(run.late(), 1, "half an answer");
+    assert_eq!(run.late(), 1, "the incomplete reply is late");
     answer(slow, b"slow").await;
     eventually(|| run.late() == 2).await;
     assert!(soon(run.next(16)).await.is_none());
@@ -345,7 +358,7 @@ async fn weida_12_survey_that_is_dropped_ends_its_exchanges(via: Via) {
     assert!(stays_pending(&mut canceled).await);
     drop(run);
     soon(canceled).await;
-    assert_eq!(surveyor.peer_count(), 1, "and nothing else");
+    assert_eq!(surveyor.peer_count(), 1, "the connection stays open");
 }
 
 async fn weida_12_survey_and_request_are_one_on_the_wire(via: Via) {
@@ -456,7 +469,7 @@ async fn weida_12_bus_member_comes_back_after_a_restart(via: Via) {
     drop(other);
     let place = soon(there.stop()).await;
     eventually(|| here.peer_count() == 0).await;
-    assert_eq!(soon(here.send(b"nobody")).await.unwrap(), 0);
+    assert_eq!(soon(here.send(b"dropped")).await.unwrap(), 0);
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let (_world, other) = World::of(runtime, place, |listener| {
         listener.bus("/bus", terms()).unwrap()

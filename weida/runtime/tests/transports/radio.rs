@@ -80,7 +80,7 @@ async fn whole(dish: &Dish) -> (String, u64, u8, Vec<u8>) {
 }
 
 fn drops(radio: &Radio, topic: &str) -> TopicDrops {
-    radio.dropped_on(topic).expect("something was dropped")
+    radio.dropped_on(topic).expect("the topic has drops")
 }
 
 async fn wire_15_4_radio_reaches_whoever_joined_once(via: Via) {
@@ -95,7 +95,7 @@ async fn wire_15_4_radio_reaches_whoever_joined_once(via: Via) {
     assert_eq!(
         (alone.number(), alone.finish()),
         (0, 0),
-        "nobody is no error"
+        "having no dish is not an error"
     );
     let runtimes = [listening(), listening()];
     // Two filters that match are one copy.
@@ -143,7 +143,11 @@ async fn wire_15_4_radio_layers_go_to_whoever_wants_them(via: Via) {
     known(&radio, 2).await;
     let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
     assert_eq!(segment.write("base").unwrap(), 2);
-    assert_eq!(segment.write_layer(1, "more").unwrap(), 1, "one wants it");
+    assert_eq!(
+        segment.write_layer(1, "more").unwrap(),
+        1,
+        "only one dish accepts layer 1"
+    );
     segment.finish_layer(0);
     assert!(matches!(
         segment.write("late").unwrap_err(),
@@ -194,7 +198,11 @@ async fn wire_15_4_radio_segment_supersedes_what_is_unfinished(via: Via) {
     assert_eq!(second.number(), 1);
     let error = soon(cut.read_chunk(64)).await.unwrap_err();
     assert!(matches!(error, Error::Canceled), "{error}");
-    assert_eq!(first.write("more").unwrap(), 0, "nobody takes it any more");
+    assert_eq!(
+        first.write("more").unwrap(),
+        0,
+        "the segment has no recipients left"
+    );
     assert_eq!(first.finish(), 0);
     assert_eq!(second.write("whole").unwrap(), 1);
     assert_eq!(second.finish(), 1);
@@ -276,12 +284,16 @@ async fn wire_15_4_radio_cuts_where_there_is_no_room(via: Via) {
     assert_eq!(
         segment.write(full.clone()).unwrap(),
         1,
-        "what is above goes"
+        "the upper layer is dropped"
     );
     let lost = drops(&radio, "budget");
     assert_eq!((lost.layers_cut, lost.total()), (1, 1));
     assert_eq!(segment.write_layer(4, "x").unwrap(), 0);
-    assert_eq!(segment.write(full).unwrap(), 0, "then the layer itself");
+    assert_eq!(
+        segment.write(full).unwrap(),
+        0,
+        "then the base layer is dropped"
+    );
     let lost = drops(&radio, "budget");
     assert_eq!(
         (lost.layers_cut, lost.subscriber_budget, lost.total()),
@@ -329,7 +341,11 @@ async fn wire_15_4_radio_segment_that_is_dropped_is_reset(via: Via) {
     assert_eq!(soon(base.collect(64)).await.unwrap(), b"whole");
     let error = soon(above.read_chunk(64)).await.unwrap_err();
     assert!(matches!(error, Error::Canceled), "{error}");
-    assert_eq!(radio.dropped(), 0, "nothing that was let go is a drop");
+    assert_eq!(
+        radio.dropped(),
+        0,
+        "a segment that the sender drops is not counted"
+    );
 }
 
 async fn wire_15_4_dish_that_does_not_read_loses_what_is_new(via: Via) {
@@ -505,7 +521,11 @@ async fn wire_23_dish_joins_again_after_a_restart(via: Via) {
         World::of(listening(), place, |listener| listener.radio("/r").unwrap()).await;
     known(&radio, 1).await;
     let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
-    assert_eq!(segment.write_layer(1, "x").unwrap(), 0, "on its terms");
+    assert_eq!(
+        segment.write_layer(1, "x").unwrap(),
+        0,
+        "the join options were restored"
+    );
     segment.finish();
     // Numbers start over, and nothing of it is stale.
     assert_eq!((whole(&dish).await.1, dish.stale()), (0, 0));

@@ -69,7 +69,10 @@ async fn wire_17_05_unix_fin_inside_the_header() {
         assert_eq!(answer, hex(RESET_3), "cut at {cut}");
     }
     lives(&server, &peer).await;
-    assert!(stays_pending(puller.recv()).await, "nothing was whole");
+    assert!(
+        stays_pending(puller.recv()).await,
+        "no message was delivered"
+    );
     drop(peer.push("/pull", b"").await);
     soon(puller.recv()).await.unwrap();
 }
@@ -253,7 +256,11 @@ impl Flowing {
         });
         let acceptor = server.listener.acceptor("/cam").unwrap();
         let (peer, theirs) = Peer::enter_with(server.socket(), FLOWING).await;
-        assert_eq!(theirs[..theirs.len() - 1], hex(FLOWING), "1 and never 2");
+        assert_eq!(
+            theirs[..theirs.len() - 1],
+            hex(FLOWING),
+            "capability 1 only"
+        );
         Self {
             server,
             acceptor,
@@ -389,7 +396,7 @@ async fn is_ignored(frames: &[Vec<u8>]) {
         assert_eq!(peer.exchange(&finished(frame)).await, hex(RESET_3));
     }
     lives(&server, &peer).await;
-    assert_eq!(publisher.filter_count(), 1, "what is held stays");
+    assert_eq!(publisher.filter_count(), 1, "the subscription is kept");
 }
 
 #[tokio::test]

@@ -145,7 +145,10 @@ async fn survives(hostile: &mut Hostile, subscriber: &Subscriber) {
         let arrived = soon(subscriber.recv()).await.unwrap();
         assert_eq!(soon(arrived.collect(8)).await.unwrap(), body);
     }
-    assert!(is_quiet(&mut hostile.control).await, "the group is there");
+    assert!(
+        is_quiet(&mut hostile.control).await,
+        "the group is still open"
+    );
 }
 
 #[tokio::test]
@@ -258,7 +261,7 @@ async fn hears(dish: &Dish, flow: &mut UnixStream, number: u8) {
         segment, payload, ..
     } = soon(dish.recv()).await.unwrap()
     else {
-        panic!("nothing came on a stream");
+        panic!("expected a datagram");
     };
     assert_eq!((segment, &payload[..]), (u64::from(number), &b"x"[..]));
 }
@@ -277,7 +280,10 @@ async fn wire_17_18_unix_client_the_id_of_a_live_flow() {
     let mut again = hostile.next(3).await;
     again.write_all(&chunk(&flow(0))).await.unwrap();
     hears(&dish, &mut again, 2).await;
-    assert!(is_quiet(&mut hostile.control).await, "the group is there");
+    assert!(
+        is_quiet(&mut hostile.control).await,
+        "the group is still open"
+    );
     let mut repeated = hostile.next(3).await;
     repeated.write_all(&chunk(&flow(0))).await.unwrap();
     hostile.was_left().await;
@@ -341,7 +347,10 @@ async fn reported(records: &[u8], is_legal: bool) {
         let said = soon(cursors.changed()).await.unwrap();
         assert_eq!(said.offset(ACCEPTED), Some(4));
         assert_eq!(soon(cursors.changed()).await, None);
-        assert!(is_quiet(&mut hostile.control).await, "the group is there");
+        assert!(
+            is_quiet(&mut hostile.control).await,
+            "the group is still open"
+        );
     } else {
         hostile.was_left().await;
     }

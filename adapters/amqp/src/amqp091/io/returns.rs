@@ -89,7 +89,10 @@ mod tests {
         }
         returns.header(1, b"c");
         assert!(!returns.take(1, "eu.new", "a"), "it was delivered");
-        assert!(!returns.take(1, "us.new", "c"), "that was no return");
+        assert!(
+            !returns.take(1, "us.new", "c"),
+            "that header followed no basic.return"
+        );
         assert!(returns.take(1, "us.new", "b"));
         assert!(!returns.take(1, "us.new", "b"), "once");
         returns.forget(2);

@@ -419,7 +419,11 @@ mod tests {
         assert_eq!(sieved(&odd, 4096).await, mended);
         let odd = header(b"\xc3", b"\xe2\x82");
         let mended = header(b"\x1a", b"\x1a\x1a");
-        assert_eq!(sieved(&odd, 4096).await, mended, "values of headers stay");
+        assert_eq!(
+            sieved(&odd, 4096).await,
+            mended,
+            "header values are unchanged"
+        );
         // Too large for a frame of this connection: the library says so.
         let huge = deliver(&[0xff; 250]);
         assert_eq!(sieved(&huge, 100).await, huge);

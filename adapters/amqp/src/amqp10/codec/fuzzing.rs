@@ -23,19 +23,23 @@ pub fn amqp10_frames(data: &[u8]) {
         performative.encode(frame.channel, &payload, &mut wire);
         let written = wire.clone();
         let Ok(Decoded::Frame(again)) = decode_frame(&mut wire, usize::MAX) else {
-            panic!("what was written is a frame");
+            panic!("encoded output is not a frame");
         };
-        let (again, rest) = Performative::decode(&again.body).expect("what was written is read");
+        let (again, rest) = Performative::decode(&again.body).expect("encoded output decodes");
         again.encode(frame.channel, &rest, &mut wire);
-        assert_eq!(wire, written, "the same comes out again");
+        assert_eq!(wire, written, "encoding is not stable");
     }
-    assert!(input.len() <= data.len(), "a decoder only takes away");
+    assert!(input.len() <= data.len(), "the decoder grew its input");
 }
 
 /// Any bytes as a message. What decodes is written and decodes to the same again.
 pub fn amqp10_message(data: &[u8]) {
     let streamed = unpacked(data, LARGEST);
-    assert_eq!(unpacked(data, 1), streamed, "frames may end anywhere");
+    assert_eq!(
+        unpacked(data, 1),
+        streamed,
+        "the result depends on frame boundaries"
+    );
     let Ok(message) = Message::decode(&Bytes::copy_from_slice(data)) else {
         return;
     };
@@ -43,15 +47,15 @@ pub fn amqp10_message(data: &[u8]) {
         let whole = message.body.iter().flat_map(|section| match section {
             Section::Data(bytes) | Section::Value(_, bytes) | Section::Sequence(bytes) => bytes,
         });
-        assert!(whole.eq(&streamed), "the same payload, whole or in parts");
+        assert!(whole.eq(&streamed), "buffered and streamed payloads differ");
     }
     let mut written = BytesMut::new();
     message.encode(&mut written);
-    let again = Message::decode(&written.clone().freeze()).expect("what was written is read");
+    let again = Message::decode(&written.clone().freeze()).expect("encoded output decodes");
     let mut wire = BytesMut::new();
     again.encode(&mut wire);
     // Octets and not values: there are numbers that equal nothing.
-    assert_eq!(wire, written, "the same comes out again");
+    assert_eq!(wire, written, "encoding is not stable");
 }
 
 /// The payload of a message whose body comes in parts of this size.

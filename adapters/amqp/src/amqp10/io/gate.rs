@@ -227,7 +227,7 @@ mod tests {
         assert!(!gate.may_log_in(bad, now) && gate.may_log_in(good, now));
         assert!(gate.may_log_in(bad, now + MINUTE));
         gate.login_failed(bad, now + MINUTE);
-        assert!(gate.may_log_in(bad, now + MINUTE), "counted anew");
+        assert!(gate.may_log_in(bad, now + MINUTE), "the count restarts");
     }
 
     #[tokio::test(start_paused = true)]

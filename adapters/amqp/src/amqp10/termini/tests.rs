@@ -119,7 +119,10 @@ async fn amqp_b11_a_link_finds_what_it_had_not_settled() {
     let (mut lease, found) = world.ask("l", None, true).await.unwrap();
     let last = found.last().unwrap().number;
     assert_eq!(payloads(&found), ["a", "c"]);
-    assert!(lease.put(message("d")).0 > last, "a name of its own");
+    assert!(
+        lease.put(message("d")).0 > last,
+        "message numbers are not reused"
+    );
     let unknown = world.ask("other", None, true).await;
     assert!(matches!(unknown, Err(Unkept::Unknown)));
     drop(lease);
@@ -189,7 +192,7 @@ async fn amqp_8_a_damaged_link_is_refused_alone() {
     drop(good);
     world.end().await;
     let aside = store.scan(KeyRange::prefix("X"), 10).await.unwrap();
-    assert_eq!(aside.len(), 1, "for whoever looks after the store");
+    assert_eq!(aside.len(), 1, "the row is quarantined");
 }
 
 /// A client has so many links that are kept, and no more. [amqp 8]

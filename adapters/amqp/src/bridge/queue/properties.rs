@@ -447,6 +447,6 @@ mod tests {
         }
         crossed.expires_at = Some(now + Duration::from_secs(u32::MAX.into()));
         let (spelled, _) = SPELLING.of_envelope(&crossed, now);
-        assert_eq!(spelled.expiration, None, "the broker would refuse it");
+        assert_eq!(spelled.expiration, None, "the broker would reject it");
     }
 }

@@ -157,7 +157,7 @@ mod tests {
         let long = outcome(answer(Vec::new(), b"12345678901"), 10);
         assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
         let Outcome::Reply(reply) = outcome(answer(Vec::new(), b"4.2"), 10) else {
-            panic!("an answer is a reply");
+            panic!("expected a reply");
         };
         assert_eq!(&*reply.payload, b"4.2");
     }

@@ -269,7 +269,9 @@ impl World {
 
     /// Ends all faults, except that one consumer may stay away.
     pub(super) fn repair(&mut self, with_sleeper: bool) {
-        self.log(format_args!("repair, with sleeper: {with_sleeper}"));
+        self.log(format_args!(
+            "repair, keep one consumer absent: {with_sleeper}"
+        ));
         (self.store_fails, self.letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
         self.wake_stalled_consumer();
@@ -658,7 +660,7 @@ impl World {
         {
             self.messages[id].excuses += 1;
             self.arrive(id)
-                .expect("a message arrives properly before a cut");
+                .expect("a message that arrives before a connection loss violates no invariant");
         }
         wire
     }

@@ -75,7 +75,7 @@ pub async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
         lane.compare(&store).await;
     }
     let told: u64 = lanes.iter().map(|lane| lane.told).sum();
-    assert!(told >= cuts, "the suite tested something: {told} batches");
+    assert!(told >= cuts, "too few batches were acknowledged: {told}");
 }
 
 fn reopen<M: Medium>(medium: &mut M) -> M::Store {
@@ -170,7 +170,7 @@ impl Lane {
         );
         assert!(
             found <= self.begun,
-            "after a power cut: a batch from nowhere"
+            "after a power cut: found a batch that was never written"
         );
         let rows = store
             .scan(KeyRange::prefix(vec![b'q', self.number]), 100)
@@ -236,7 +236,7 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
             Err(error) => Err(error),
         };
         match found {
-            Ok((found, _)) => assert_eq!(found, number, "a row is another one"),
+            Ok((found, _)) => assert_eq!(found, number, "the row has another row's contents"),
             Err(StoreError::Corrupt { .. }) => lost += 1,
             Err(error) => panic!("one flipped bit: {error:?}"),
         }
@@ -260,7 +260,7 @@ pub async fn full_disk<M: Bounded>(medium: &mut M) {
         let value = record::seal(&key(number), 1, &Bytes::from(vec![7; 20_000]));
         store.put(key(number), value).await?.await
     };
-    write(0).await.expect("there is room");
+    write(0).await.expect("the disk has free space");
     medium.room(Some(200_000));
     let mut told = 0;
     let refused = loop {
@@ -268,23 +268,26 @@ pub async fn full_disk<M: Bounded>(medium: &mut M) {
             Ok(()) => told += 1,
             Err(error) => break error,
         }
-        assert!(told < 100, "a full disk takes everything");
+        assert!(told < 100, "writes keep succeeding on a full disk");
     };
     assert!(
         matches!(refused, StoreError::Io(_) | StoreError::DiskFull { .. }),
-        "a full disk is told: {refused:?}"
+        "unexpected error for a full disk: {refused:?}"
     );
     medium.room(None);
     // The engine may wait a moment before it tries the disk again.
     let mut tries = 0;
     while let Err(error) = write(told + 2).await {
         tries += 1;
-        assert!(tries < 200, "room came back, the store did not: {error:?}");
+        assert!(
+            tries < 200,
+            "the store did not recover after space was freed: {error:?}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for number in (0..=told).chain([told + 2]) {
         let found = store.get(key(number)).await.expect("the store reads");
-        assert!(found.is_some(), "row {number} was told and is gone");
+        assert!(found.is_some(), "acknowledged row {number} is missing");
     }
     medium.close(store);
 }

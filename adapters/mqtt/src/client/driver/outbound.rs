@@ -242,7 +242,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
                     let broker = &self.memory.broker.name;
                     let topic = pending.map_or("", PendingDelivery::topic);
                     let words = describe(code, ack.properties.reason_string.as_ref());
-                    format!("broker {broker:?} did not take the message from {topic:?}: {words}")
+                    format!("broker {broker:?} did not accept the message from {topic:?}: {words}")
                 });
                 self.finished(sent, outcome, reason.map(Reason::from));
                 if code == ReasonCode::PacketIdentifierInUse {

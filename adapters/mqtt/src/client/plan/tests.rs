@@ -160,7 +160,7 @@ async fn mqtt_13_9_a_refused_wide_filter_leaves_the_narrow_ones() {
     };
     let suback = |plan: &mut Plan, code| {
         let Some(Packet::Subscribe(subscribe)) = plan.next_packet() else {
-            panic!("nothing is asked for");
+            panic!("expected SUBSCRIBE");
         };
         let suback = Suback {
             packet_id: subscribe.packet_id,
@@ -180,7 +180,7 @@ async fn mqtt_13_9_a_refused_wide_filter_leaves_the_narrow_ones() {
     plan.ask_again();
     suback(&mut plan, ReasonCode::GrantedQos1);
     let Some(Packet::Unsubscribe(unsubscribe)) = plan.next_packet() else {
-        panic!("each copy would come twice");
+        panic!("expected UNSUBSCRIBE for the narrow filters");
     };
     assert_eq!(unsubscribe.filters.iter().count(), 2);
     assert!(plan.standings().all(|(_, it)| it == Standing::Granted));

@@ -106,7 +106,11 @@ async fn mqtt_18_41_a_resend_that_settles_nothing_backs_off() {
     drop(peer);
     let begun = Instant::now();
     world.connected(true).await;
-    assert_eq!(begun.elapsed(), Duration::ZERO, "it was useful");
+    assert_eq!(
+        begun.elapsed(),
+        Duration::ZERO,
+        "progress resets the backoff"
+    );
     world.stop().await;
 }
 

@@ -40,7 +40,7 @@ async fn gateway_7_4_routes_of_a_broker_change_between_two_connections() {
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
     let mut peer = world.connected(true).await;
     let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
-        panic!("the former filter is not given up");
+        panic!("expected UNSUBSCRIBE for the removed filter");
     };
     let filters: Vec<_> = unsubscribe.filters.iter().collect();
     assert_eq!(filters.len(), 1);

@@ -79,7 +79,7 @@ async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
         let mut pairs = message.user_properties.iter();
         assert!(
             pairs.any(|(name, _)| name == "weida-via"),
-            "no route of ours takes it"
+            "replies are marked so that no route picks them up"
         );
         let question = probe.next().await;
         assert_eq!(
@@ -93,7 +93,7 @@ async fn mqtt_11_4_a_client_of_a_broker_asks_a_weida_peer() {
         peer.write(&request(topic, packet_id)).await;
         loop {
             let Some(Packet::PubAck(ack)) = peer.next().await else {
-                panic!("no answer");
+                panic!("expected PUBACK");
             };
             if ack.packet_id == id(packet_id) {
                 assert_eq!(ack.reason, ReasonCode::TopicNameInvalid);
@@ -119,7 +119,7 @@ async fn mqtt_11_4_open_requests_of_a_broker_are_bounded() {
     for packet_id in [1, 2] {
         peer.write(&request(Some("back/7"), packet_id)).await;
         let Some(Packet::PubAck(ack)) = peer.next().await else {
-            panic!("no answer");
+            panic!("expected PUBACK");
         };
         codes.push(ack.reason);
     }

@@ -30,7 +30,7 @@ async fn mqtt_13_1_the_version_is_found_and_remembered() {
         drop(peer);
         let begun = Instant::now();
         drop(world.connected(false).await);
-        assert_eq!(begun.elapsed(), Duration::ZERO, "way {way}");
+        assert_eq!(begun.elapsed(), Duration::ZERO, "case {way}");
         let mut peer = world.connected(false).await;
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V311);
         let quiet = timeout(Duration::from_secs(601), peer.next()).await;
@@ -147,7 +147,10 @@ async fn mqtt_13_9_a_refused_filter_breaks_its_route_alone() {
     );
     let begun = Instant::now();
     let answered = timeout(Duration::from_secs(61), peer.next()).await;
-    assert!(answered.is_err(), "nothing but pings and the filter");
+    assert!(
+        answered.is_err(),
+        "only pings and the retried SUBSCRIBE are expected"
+    );
     assert!(begun.elapsed() >= Duration::from_secs(60));
     assert_eq!(peer.subscribes.len(), 3);
     assert_eq!(world.fabric.state_of("bad"), CONNECTED);

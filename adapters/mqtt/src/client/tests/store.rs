@@ -128,7 +128,7 @@ async fn mqtt_13_7_a_restart_resends_what_nobody_else_would() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         world.kill().await;
     }
-    assert_eq!(rows(&store).await, "", "nothing is owed any more");
+    assert_eq!(rows(&store).await, "", "all messages are completed");
 }
 
 /// A pusher that hears how its messages end sends them again itself: here only the broker's half of a QoS 2 exchange is ended,
@@ -151,7 +151,11 @@ async fn mqtt_13_7_a_restart_leaves_to_the_source_what_it_repeats() {
     }
     world.kill().await;
     for settled in settled {
-        assert_eq!(settled.await, Outcome::Indeterminate, "so it repeats them");
+        assert_eq!(
+            settled.await,
+            Outcome::Indeterminate,
+            "the source will redeliver"
+        );
     }
     let fabric = MemoryFabric::new();
     let _ends = (fabric.add_egress("one", 8), fabric.add_egress("two", 8));
@@ -182,7 +186,7 @@ async fn mqtt_13_9_former_filters_are_unsubscribed() {
         let mut peer = world.connected(true).await;
         if let Some(former) = former {
             let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
-                panic!("{former} is not given up");
+                panic!("expected UNSUBSCRIBE for {former}");
             };
             let given_up = unsubscribe.filters.iter().map(|it| it.unwrap());
             let given_up: Vec<_> = given_up.map(|it| it.as_str().to_owned()).collect();
@@ -211,10 +215,13 @@ async fn a_new_client_id_takes_over_what_the_old_one_owed() {
         let mut peer = world.connected(present).await;
         let mut settled = None;
         if name == "old" {
-            settled = Some(out.push(envelope("a", "owed")));
+            settled = Some(out.push(envelope("a", "unsent")));
         }
         let publish = peer.expect_publish().await;
-        assert_eq!((&publish.payload[..], publish.dup), (&b"owed"[..], present));
+        assert_eq!(
+            (&publish.payload[..], publish.dup),
+            (&b"unsent"[..], present)
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
         world.kill().await;
         drop(settled);
@@ -284,7 +291,7 @@ async fn gateway_7_4_what_goes_on_elsewhere_is_not_kept_for_a_broker_that_left()
         let unfinished = out.push(envelope("a", "1"));
         peer.expect_publish().await;
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert_eq!(&*rows(&store).await, "Q", "nobody else would send it");
+        assert_eq!(&*rows(&store).await, "Q", "the store has the only copy");
         if leaves {
             world.client.abandon_in_flight();
         }

@@ -136,7 +136,7 @@ impl<I: Intakes> Opening<'_, I> {
         expect(
             clippy::needless_pass_by_ref_mut,
             unused_variables,
-            reason = "the feature asks the client more"
+            reason = "only SCRAM exchanges further packets"
         )
     )]
     async fn authenticate(

@@ -78,7 +78,7 @@ fn mqtt_6_bounds_refuse_new_topics_and_spare_known_ones() {
     assert_eq!(
         keep("a", 0),
         Ok(Token::KEPT),
-        "an empty payload takes it away"
+        "an empty payload removes the message"
     );
     assert_eq!(keep("c", 1), Ok(Token::KEPT));
     assert_eq!(metrics.retained_messages.get(), 2);

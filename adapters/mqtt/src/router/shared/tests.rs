@@ -64,7 +64,7 @@ fn mqtt_5_5_each_strategy_chooses_one_member() {
     for sent in shares(ShareStrategy::HashTopic) {
         for topic in &sent {
             let same = sent.iter().filter(|other| *other == topic).count();
-            assert_eq!(same, 3, "a topic has one member");
+            assert_eq!(same, 3, "each topic goes to one member");
         }
     }
 }
@@ -82,7 +82,7 @@ fn mqtt_5_5_a_message_waits_for_the_first_open_window() {
     );
     assert_eq!(metrics.share_messages.get(), 3);
     slow.shares().draw(&slow);
-    assert!(sent(&slow).is_empty(), "it has no room");
+    assert!(sent(&slow).is_empty(), "its window is full");
     let done = MessageCopy::new(test_message("t/1"), QOS1);
     fast.outbound().settled(&[(done, false)]);
     fast.shares().draw(&fast);
@@ -117,7 +117,7 @@ fn mqtt_18_27_a_backlog_goes_back_to_the_group() {
     assert_eq!(
         metrics.share_messages.get(),
         0,
-        "nobody is left to wait for"
+        "the group has no members left"
     );
     assert_eq!(metrics.queue_dropped(QueueLimits::default().full).get(), 1);
     assert_eq!(publish(&router, "t/8", QOS1, None).matched, 0);
@@ -147,7 +147,7 @@ fn mqtt_3_3_other_members_are_tried_first() {
     assert_eq!(metrics.share_messages.get(), 0);
     read_by(&small, 9, 10);
     send(&router, [3]);
-    assert_eq!(sent(&small), ["3"], "it fits to the byte");
+    assert_eq!(sent(&small), ["3"], "the packet is exactly at the limit");
 }
 
 /// A member with room is told of what it may have, though messages for others stand in front of it.

@@ -88,7 +88,7 @@ impl Outbound {
 
     /// Says which of the restored copies came from shared subscriptions, which ends the restoring. Those that were not sent are
     /// returned: any member may have them.
-    #[must_use = "others wait for it"]
+    #[must_use = "the copies must be returned to their groups"]
     pub(crate) fn belong(
         &mut self,
         owner: impl Fn(&MessageCopy) -> Option<Arc<ShareGroup>>,
@@ -108,7 +108,7 @@ impl Outbound {
     /// The connection ended: what it had not finished and what it had not sent come back, in order.
     ///
     /// Returned is what others may have at once: it came from shared subscriptions and was not sent, or is not waited for.
-    #[must_use = "others wait for it"]
+    #[must_use = "the copies must be returned to their groups"]
     pub(crate) fn leave(
         &mut self,
         unfinished: VecDeque<Row>,
@@ -211,7 +211,7 @@ impl Outbound {
     ///
     /// Returned is what another client may have, in order, and kept until it is kept there. A QoS 2 message that was sent is
     /// none of it. [MQTT-4.8.2-5]
-    #[must_use = "others wait for it"]
+    #[must_use = "the copies must be returned to their groups"]
     pub(crate) fn close(&mut self) -> Closed {
         if self.client == Client::Away {
             self.metrics.sessions_away.sub(1);

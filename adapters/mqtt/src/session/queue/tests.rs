@@ -149,7 +149,7 @@ fn gateway_10_a_queue_without_a_share_is_full() {
             ..Default::default()
         };
         let taken = budget.queue().take(&Message::new(most, Instant::now()));
-        assert!(taken.is_some(), "all of it was given back");
+        assert!(taken.is_some(), "the whole budget was released");
     }
 }
 
@@ -290,7 +290,7 @@ fn mqtt_8_2_a_blocked_publisher_gets_the_first_room() {
     assert_eq!(nobody_waits, Enqueued::Dropped);
     assert!(
         block(&mut outbound, "f").is_none(),
-        "no more than the queue holds"
+        "blocked copies are bounded by the queue limit"
     );
     assert!(c.poll_room(cx).is_pending());
     done(&mut outbound, "a");
@@ -409,7 +409,7 @@ fn mqtt_12_1_the_middle_of_a_long_queue_is_a_few_numbers() {
     assert_eq!((here.len(), here[0].as_str()), (54, "10"));
     let wanted = outbound.recall().unwrap();
     assert_eq!(wanted, 64..=127);
-    assert!(outbound.recall().is_none(), "they are on their way");
+    assert!(outbound.recall().is_none(), "a read is in progress");
     // One row is damaged, and one message is not granted any more.
     let read = wanted.clone().filter(|seq| *seq != 70).map(kept).collect();
     outbound.recalled(*wanted.end(), read, |copy| copy.seq != 80);

@@ -63,10 +63,13 @@ async fn mqtt_12_2_what_is_over_is_not_written() {
     let token = writer.queued(ONE, &copy(&message, 7), None, true);
     assert!(!is_kept(&writer, token));
     finish(&writer, ONE, 7, &message);
-    assert!(is_kept(&writer, token), "the client has it");
+    assert!(
+        is_kept(&writer, token),
+        "the acknowledgement commits the token"
+    );
     write_all(&writer, Bodies::default()).await;
     let rows = store.scan(KeyRange::all(), 9).await.unwrap();
-    assert!(rows.is_empty(), "not even a sign of life: {rows:?}");
+    assert!(rows.is_empty(), "not even a heartbeat is written: {rows:?}");
     let slow = writer.queued(ONE, &copy(&message, 8), None, false);
     write_all(&writer, Bodies::default()).await;
     assert!(is_kept(&writer, slow));
@@ -107,12 +110,12 @@ async fn mqtt_5_5_a_publisher_waits_for_the_copy_that_moved() {
     let message = test_message("a");
     let published = writer.queued(LINE, &copy(&message, 1), None, false);
     writer.queued(ONE, &copy(&message, 7), Some((LINE, 1)), true);
-    assert!(!is_kept(&writer, published), "it is nowhere yet");
+    assert!(!is_kept(&writer, published), "nothing is written yet");
     writer.queued(LINE, &copy(&message, 0), Some((ONE, 7)), false);
     assert!(!is_kept(&writer, published));
     write_all(&writer, Bodies::default()).await;
     assert!(is_kept(&writer, published));
-    assert_eq!(tables(&store).await, "G", "only where it is");
+    assert_eq!(tables(&store).await, "G", "only the final row is written");
     // The same when the client is quicker than the disk.
     let published = writer.queued(LINE, &copy(&message, 2), None, false);
     writer.queued(ONE, &copy(&message, 8), Some((LINE, 2)), true);
@@ -169,16 +172,12 @@ async fn mqtt_5_5_a_full_store_loses_no_copy_that_moves() {
             true,
         );
         sleep(PAUSE * 3).await;
-        assert_eq!(tables(&store).await, "GS", "it is where it was");
-        assert!(is_kept(&writer, session), "whoever connects is let in");
+        assert_eq!(tables(&store).await, "GS", "the copy keeps its old row");
+        assert!(is_kept(&writer, session), "the session row is written");
         finish(&writer, ONE, 7, &message);
         finish(&writer, TWO, 9, &message);
         sleep(PAUSE * 3).await;
-        assert_eq!(
-            tables(&store).await,
-            "QS",
-            "there was room for the last one"
-        );
+        assert_eq!(tables(&store).await, "QS", "the remaining copy fits");
         stop.cancel();
     };
     let (written, ()) = tokio::join!(writer.run(Bodies::default(), stop.clone()), work);
@@ -202,7 +201,7 @@ async fn mqtt_4_3_no_group_closes_inside_a_change() {
     put(b"b");
     drop(whole);
     thread.join().unwrap();
-    assert_eq!(closed.recv().unwrap(), 2, "both are in the group");
+    assert_eq!(closed.recv().unwrap(), 2, "both changes are in the batch");
 }
 
 /// A store whose medium can fail, after writing or before.

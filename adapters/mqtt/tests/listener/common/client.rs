@@ -104,7 +104,7 @@ impl Client {
     /// Connects and is let in.
     pub(crate) async fn connect(addr: SocketAddr, options: Options) -> Self {
         let mut client = Self::try_connect(addr, options).await;
-        let connack = client.connack.take().expect("an answer to CONNECT");
+        let connack = client.connack.take().expect("a CONNACK");
         assert_eq!(connack.reason, ReasonCode::Success);
         client.connack = Some(connack);
         client
@@ -177,7 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub(crate) async fn next(&mut self) -> Option<Packet> {
         timeout(PATIENCE, self.next_unbounded())
             .await
-            .expect("nothing came")
+            .expect("timed out waiting for a packet")
     }
 
     async fn next_unbounded(&mut self) -> Option<Packet> {

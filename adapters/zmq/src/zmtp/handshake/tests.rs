@@ -102,7 +102,7 @@ impl Pair {
                 return Ok([a, b]);
             }
         }
-        panic!("no end: sent {:?}", self.sent);
+        panic!("the handshake did not finish: sent {:?}", self.sent);
     }
 }
 

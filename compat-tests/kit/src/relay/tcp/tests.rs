@@ -52,7 +52,7 @@ async fn without_faults_bytes_and_ends_pass() {
     assert_eq!(
         socket.read(&mut [0]).await.unwrap(),
         0,
-        "the server's end comes through"
+        "the server's FIN is forwarded"
     );
     assert_eq!(relay.accepted(), 1);
 }
@@ -156,7 +156,7 @@ async fn half_open_resets_the_server_and_leaves_the_client_in_silence() {
         accepted.read(&mut [0]).await.unwrap_err().kind(),
         io::ErrorKind::ConnectionReset
     );
-    client.write_all(b"nobody reads this").await.unwrap();
+    client.write_all(b"unread").await.unwrap();
     assert!(stays_silent(&mut client).await);
     relay.cut();
     assert_eq!(

@@ -25,7 +25,7 @@ impl Latencies {
     pub(crate) fn new() -> Self {
         let histogram = Histogram::new_with_bounds(1, MAX_NANOS, DIGITS);
         Self {
-            histogram: histogram.expect("fixed bounds that the histogram takes"),
+            histogram: histogram.expect("the histogram bounds are valid"),
         }
     }
 

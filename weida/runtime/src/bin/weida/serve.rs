@@ -105,7 +105,7 @@ struct Served {
     binding: Binding,
 }
 
-#[expect(dead_code, reason = "held for their drop")]
+#[expect(dead_code, reason = "kept alive until dropped")]
 enum Binding {
     Quic(weida::Binding),
     Unix(weida::UnixBinding),

@@ -75,7 +75,7 @@ pub(crate) async fn dial(shared: &Arc<Shared>, addr: &UnixAddr) -> Result<Group>
             .into());
         }
     };
-    let token: [u8; TOKEN_LEN] = token[..].try_into().expect("read as many bytes");
+    let token: [u8; TOKEN_LEN] = token[..].try_into().expect("the token has TOKEN_LEN bytes");
     let role = Role::Dialler {
         path: path.into(),
         held: Mutex::new(VecDeque::new()),

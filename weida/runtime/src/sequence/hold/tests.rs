@@ -81,9 +81,13 @@ fn the_first_number_sets_the_position_and_lower_ones_go_at_once() {
     let mut hold = Hold::new(8, 8);
     assert_eq!(arrive(&mut hold, "/a", 7), plain(&[7]));
     assert_eq!(arrive(&mut hold, "/a", 3), plain(&[3]));
-    assert_eq!(arrive(&mut hold, "/a", 7), plain(&[7]), "a repeat");
+    assert_eq!(arrive(&mut hold, "/a", 7), plain(&[7]), "a duplicate");
     assert_eq!(arrive(&mut hold, "/a", 9), plain(&[]));
-    assert_eq!(arrive(&mut hold, "/a", 9), plain(&[9]), "of a held one");
+    assert_eq!(
+        arrive(&mut hold, "/a", 9),
+        plain(&[9]),
+        "a duplicate of a buffered message"
+    );
     assert_eq!(arrive(&mut hold, "/a", 8), plain(&[8, 9]));
 }
 

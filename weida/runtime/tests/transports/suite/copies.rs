@@ -35,7 +35,11 @@ async fn tr_1_copies_follow_filters(via: Via) {
     }
     soon(subscriber.unsubscribe("#")).await.unwrap();
     eventually(|| publisher.filter_count() == 1).await;
-    assert_eq!(publisher.publish("c", "no").unwrap(), 0, "PS-1");
+    assert_eq!(
+        publisher.publish("c", "no").unwrap(),
+        0,
+        "no filter matches"
+    );
     let body = vec![9; 300_000];
     one_copy(via, &publisher, "a.c", &body).await;
     let copy = soon(subscriber.recv()).await.unwrap();
@@ -83,7 +87,7 @@ async fn tr_1_a_streamed_publish_is_whole(via: Via) {
         loop {
             match cut.read_chunk(64).await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("a cut copy ended as a whole one"),
+                Ok(None) => panic!("an aborted copy ended normally"),
                 Err(error) => break error,
             }
         }

@@ -44,11 +44,11 @@ async fn tr_1_pushes_arrive_once_with_their_metadata(via: Via) {
         for _ in 0..MESSAGES {
             let body = soon(puller.recv()).await.unwrap().collect(4).await.unwrap();
             let n = u32::from_be_bytes(body.try_into().unwrap()) as usize;
-            assert!(!std::mem::replace(&mut seen[n], true), "{n} came twice");
+            assert!(!std::mem::replace(&mut seen[n], true), "{n} arrived twice");
         }
     };
     tokio::join!(send, receive);
-    assert!(stays_pending(puller.recv()).await, "PP-4: no duplicate");
+    assert!(stays_pending(puller.recv()).await, "no duplicate arrives");
 }
 
 async fn tr_1_a_large_push_is_whole(via: Via) {
@@ -106,7 +106,12 @@ async fn tx_2_a_write_that_was_given_up_took_nothing(via: Via) {
     let receive = async { soon(arrived.collect(100_000_000)).await.unwrap() };
     let ((), got) = tokio::join!(send, receive);
     said.extend_from_slice(b"the last");
-    assert!(got == said, "{} bytes, {} said", got.len(), said.len());
+    assert!(
+        got == said,
+        "received {} bytes, sent {}",
+        got.len(),
+        said.len()
+    );
 }
 
 /// A chunk whose write was dropped may be there in part, and what is written
@@ -137,7 +142,7 @@ async fn tx_2_a_chunk_that_was_given_up_is_gone_on_with(via: Via) {
     let (sent, got) = tokio::join!(send, receive);
     sent.unwrap();
     let zeros = got.iter().take_while(|byte| **byte == 0).count();
-    assert!(zeros < CHUNK, "the first was given up");
+    assert!(zeros < CHUNK, "the first write was canceled");
     assert!(got[zeros..].iter().all(|byte| *byte == 1));
     assert_eq!(got.len() - zeros, CHUNK + 1_000_000);
 }
@@ -155,7 +160,7 @@ async fn tr_2_tx_4_a_reset_is_never_an_end(via: Via) {
             loop {
                 match arrived.read_chunk(1 << 20).await {
                     Ok(Some(_)) => {}
-                    Ok(None) => panic!("a cut payload of {body} bytes ended as a whole one"),
+                    Ok(None) => panic!("a canceled payload of {body} bytes ended normally"),
                     Err(error) => break error,
                 }
             }
@@ -235,7 +240,10 @@ async fn fc_4_a_full_queue_makes_senders_wait(via: Via) {
     let requester = requester(&world, &runtime, "/x").await;
     let mut asking: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
     for request in &mut asking {
-        assert!(stays_pending(request).await, "nobody answers yet");
+        assert!(
+            stays_pending(request).await,
+            "no request has been accepted yet"
+        );
     }
     let serve = async {
         for _ in 0..8 {

@@ -71,7 +71,10 @@ async fn dr_2_a_drain_waits_for_the_rest_of_an_answered_request(via: Via) {
     let (reply, rest) = tokio::join!(soon(requester.request(&body)), answer);
     assert_eq!(soon(reply.unwrap().collect(1)).await.unwrap(), b"");
     let mut draining = Box::pin(runtime.drain(Duration::from_secs(15)));
-    assert!(stays_pending(&mut draining).await, "nobody reads it yet");
+    assert!(
+        stays_pending(&mut draining).await,
+        "the request has not been read yet"
+    );
     let (drained, rest) = tokio::join!(soon(draining), soon(rest.collect(BYTES)));
     assert!(rest.unwrap() == body);
     assert_eq!(drained.outstanding, 0);
@@ -97,7 +100,7 @@ async fn s8_1_the_transport_says_who_a_peer_is(via: Via) {
     let requester = requester(&world, &runtime, "/who").await;
     let (reply, ()) = tokio::join!(soon(requester.request(b"?")), async {
         let request = soon(replier.accept()).await.unwrap();
-        assert!(request.meta().peer_chain.is_none(), "ID-9");
+        assert!(request.meta().peer_chain.is_none(), "no client certificate");
         match via {
             // An anonymous client and a peer in the same process: nobody.
             Via::Quic | Via::Inproc => assert_eq!(request.meta().peer, None),
@@ -158,7 +161,11 @@ async fn rr_2_rr_4_a_refusal_says_its_code(via: Via) {
         drop(soon(replier.accept()).await.unwrap());
     });
     assert!(matches!(asked.unwrap_err(), Error::NoReply));
-    assert_eq!(requester.peer_count(), 1, "a refusal closes nothing");
+    assert_eq!(
+        requester.peer_count(),
+        1,
+        "a rejection keeps the connection open"
+    );
 }
 
 /// On a socket nothing can say so: what is refused is read out there, and its
@@ -232,7 +239,11 @@ async fn ad_2_unknown_and_wrong_paths_are_typed(via: Via) {
             let error = soon(requester.request(body)).await.unwrap_err();
             assert_eq!(error.to_string(), expected.to_string(), "{path}");
         }
-        assert_eq!(requester.peer_count(), 1, "a refusal closes nothing");
+        assert_eq!(
+            requester.peer_count(),
+            1,
+            "a rejection keeps the connection open"
+        );
     }
 }
 

@@ -47,11 +47,7 @@ async fn inv_9_a_flood_of_streams_waits_and_hurts_nobody() {
         let job = soon(puller.recv()).await.unwrap();
         seen.extend(soon(job.collect(1)).await.unwrap());
     }
-    assert_eq!(
-        seen,
-        (0..200).collect::<Vec<u8>>(),
-        "in the order they came"
-    );
+    assert_eq!(seen, (0..200).collect::<Vec<u8>>(), "in arrival order");
 }
 
 /// A peer that opens more than waits on its own account takes no more than a part of
@@ -121,7 +117,10 @@ async fn cn_8_inv_3_few_groups_wait_for_a_place() {
     for _ in 0..20 {
         let mut late = UnixStream::connect(server.socket()).await.unwrap();
         late.write_all(&[1]).await.unwrap();
-        assert!(rest(&mut late).await.is_empty(), "closed without a word");
+        assert!(
+            rest(&mut late).await.is_empty(),
+            "closed without a response"
+        );
     }
     assert!(!first.exchange(&data("/nope", b"")).await.is_empty());
     drop(first);

@@ -150,7 +150,7 @@ async fn tr_2_wire_20_3_a_torn_stream_is_never_whole() {
             loop {
                 match arrived.read_chunk(64).await {
                     Ok(Some(_)) => {}
-                    Ok(None) => panic!("a torn stream ended as a whole one: {torn:02x?}"),
+                    Ok(None) => panic!("a truncated stream ended normally: {torn:02x?}"),
                     Err(error) => break error,
                 }
             }

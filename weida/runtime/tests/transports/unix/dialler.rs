@@ -89,7 +89,7 @@ async fn rd_1_a_server_that_says_nothing_is_dialled_again() {
     soon(server.shutdown()).await;
     let silent = tokio::net::UnixListener::bind(&socket).unwrap();
     let (mut attempt, _) = soon(silent.accept()).await.unwrap();
-    assert_eq!(rest(&mut attempt).await, [1], "an attempt, given up");
+    assert_eq!(rest(&mut attempt).await, [1], "the attempt timed out");
     std::fs::remove_file(&socket).unwrap();
     drop((silent, attempt));
     let (_server, puller, _binding) = serving();
@@ -163,7 +163,11 @@ async fn rd_8_s17_12_one_filter_too_many_for_a_socket_is_refused_here() {
     eventually(|| publisher.filter_count() == 2).await;
     let refused = soon(subscriber.subscribe("c")).await.unwrap_err();
     assert!(matches!(refused, Error::LimitExceeded(None)), "{refused}");
-    assert_eq!(subscriber.filter_count(), 2, "and not remembered");
+    assert_eq!(
+        subscriber.filter_count(),
+        2,
+        "the rejected filter is not stored"
+    );
     // A repeat is no more, and one that goes makes room.
     soon(subscriber.subscribe("a")).await.unwrap();
     for n in 0..50 {

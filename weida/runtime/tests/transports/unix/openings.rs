@@ -23,7 +23,7 @@ async fn tr_4_wire_20_2_a_forged_token_opens_nothing() {
     for kind in [2, 3] {
         for token in [forged, [0; 16]] {
             let mut stream = open(server.socket(), kind, &token, &data("/pull", b"no")).await;
-            assert_eq!(rest(&mut stream).await, b"", "closed without a word");
+            assert_eq!(rest(&mut stream).await, b"", "closed without a response");
         }
     }
     // A token is dead with its control connection.
@@ -80,7 +80,7 @@ async fn tr_4_a_stolen_token_opens_nothing() {
     for user in [None, root.then_some(65534)] {
         let mut thief = std::process::Command::new("/proc/self/exe");
         thief
-            .args(["--exact", "unix::openings::another_process", "--nocapture"])
+            .args(["--exact", "unix::preface::another_process", "--nocapture"])
             .env(SOCKET, server.socket())
             .env(TOKEN, &token);
         if let Some(user) = user {
@@ -94,7 +94,10 @@ async fn tr_4_a_stolen_token_opens_nothing() {
             "{said}"
         );
     }
-    assert!(stays_pending(puller.recv()).await, "nothing came through");
+    assert!(
+        stays_pending(puller.recv()).await,
+        "no message was delivered"
+    );
     // It is the kernel's word that was missing: here the token is good.
     drop(peer.push("/pull", b"own").await);
     soon(puller.recv()).await.unwrap();
@@ -119,7 +122,7 @@ async fn tr_8_wire_20_2_slow_and_silent_openings_are_closed() {
     assert_eq!(rest(&mut slow).await, b"");
     assert!(
         began.elapsed() >= Duration::from_millis(390),
-        "the time is given"
+        "the full timeout is allowed"
     );
     server.serves_others().await;
 }
@@ -148,7 +151,7 @@ async fn tr_8_a_control_connection_without_hello_is_closed() {
     let mut early = silent.transfer(&data("/nope", b"")).await;
     assert!(is_quiet(&mut early).await);
     let theirs = rest(&mut silent.control).await;
-    assert_eq!(theirs.last(), Some(&1), "their HELLO and FIN came");
+    assert_eq!(theirs.last(), Some(&1), "the server sent its HELLO and FIN");
     assert_eq!(rest(&mut early).await, b"", "closed with its group");
     for bad in [
         &b"\x01"[..],

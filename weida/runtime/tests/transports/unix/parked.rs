@@ -41,10 +41,10 @@ async fn tr_5_a_copy_without_a_parked_connection_is_counted() {
     assert_eq!(
         publisher.open("t").subscribers(),
         0,
-        "a streamed one as well"
+        "the same applies to a streaming publish"
     );
     assert_eq!(publisher.dropped(), before + 2);
-    assert_eq!(publisher.filter_count(), 1, "the subscription lives");
+    assert_eq!(publisher.filter_count(), 1, "the subscription is kept");
     assert!(rest(&mut second).await.ends_with(b"x\x01"));
     drop(first);
     // One that is parked now is used, one whose peer is gone is not.
@@ -149,5 +149,8 @@ async fn tr_6_s17_24_a_subscriber_that_parks_none_is_refused_locally() {
     let url = unix_base(&socket) + "/md";
     let error = soon(subscriber.connect(&url)).await.unwrap_err();
     assert!(matches!(error, Error::Unsupported), "{error}");
-    assert!(stays_pending(listener.accept()).await, "nobody connected");
+    assert!(
+        stays_pending(listener.accept()).await,
+        "no connection was attempted"
+    );
 }
